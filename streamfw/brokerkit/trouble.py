@@ -1,0 +1,36 @@
+"""The state of a task that is repeated until it works, for health and for a log of bounded size."""
+
+from __future__ import annotations
+
+import logging
+import time
+
+_QUIET = 60.0  # seconds between two lines about one outage
+
+
+class Trouble:
+    """Logs the first failure of a task, then one per minute, and the recovery."""
+
+    __slots__ = ("_failures", "_log", "_logged", "_task", "text")
+
+    def __init__(self, log: logging.Logger, task: str) -> None:
+        self._log, self._task = log, task
+        self._failures = 0
+        self._logged = 0.0
+        self.text: str | None = None
+        """The reason for a health report. None while the task works."""
+
+    def failed(self, error: object) -> None:
+        """Record a failed try."""
+        self.text = f"{self._task} failed: {str(error) or type(error).__name__}"
+        self._failures += 1
+        now = time.monotonic()
+        if self._failures == 1 or now - self._logged >= _QUIET:
+            self._logged = now
+            self._log.warning("%s (failure %d); trying again", self.text, self._failures)
+
+    def worked(self) -> None:
+        """Record a successful try."""
+        if self._failures:
+            self._log.info("%s works again after %d failures", self._task, self._failures)
+            self._failures, self.text = 0, None
