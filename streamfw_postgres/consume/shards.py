@@ -24,6 +24,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import time
 from collections.abc import Awaitable, Callable
 
 from streamfw.brokerkit.cancellation import ended
@@ -85,7 +86,7 @@ class Shards:
     @property
     def claimable(self) -> int:
         """The shards to claim from, one bit each. 0: none."""
-        if not self.token or asyncio.get_running_loop().time() >= self._until:
+        if not self.token or time.monotonic() >= self._until:  # health asks from a thread without a loop
             return 0
         return self._mine & ~_bits(self._leaving)
 
