@@ -11,6 +11,8 @@
 If it has nothing to do afterwards, it may be a plain function that returns ``call_next(message)``, which saves a
 coroutine. Middleware of a batch subscriber gets a `MessageBatch`, and may pass on fewer messages with
 `MessageBatch.without`.
+
+Middleware runs inside the transaction of a transactional handler. `after_commit` defers a step until the commit.
 """
 
 from __future__ import annotations

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
-from typing import Final
+from inspect import isawaitable
+from typing import Final, TypeAlias
 
 from streamfw.broker import UnitOfWork
 from streamfw.errors import PublishError, Rejected
 from streamfw.message import Outgoing
 
-__all__ = ["CURRENT_UNIT", "current_unit", "too_late"]
+__all__ = ["CURRENT_STEPS", "CURRENT_UNIT", "Step", "Steps", "after_commit", "current_unit", "too_late"]
+
+logger = logging.getLogger("streamfw")
+Step: TypeAlias = Callable[[], Awaitable[object] | object]
 
 CURRENT_UNIT: Final[ContextVar[UnitOfWork]] = ContextVar("streamfw_unit_of_work")
 """Set by the runtime around transactional handlers only, so it costs nothing elsewhere."""
@@ -22,6 +28,51 @@ def current_unit() -> UnitOfWork | None:
     Middleware and publish middleware see it too. Its `connection` is what the handler writes through.
     """
     return CURRENT_UNIT.get(None)
+
+
+class Steps:
+    """The steps that wait for the end of one transaction. `committed` is None until then."""
+
+    __slots__ = ("committed", "waiting")
+
+    def __init__(self) -> None:
+        self.committed: bool | None = None
+        self.waiting: list[tuple[Step, Step | None]] = []
+
+    async def run(self) -> None:
+        """Run every step. The transaction has decided the outcome, so neither an error nor the cancellation by a
+        timeout or a drain may change it: a retry would repeat what is committed."""
+        waiting, self.waiting = self.waiting, []
+        for step, otherwise in waiting:
+            try:
+                await _take(step if self.committed else otherwise)
+            except (Exception, asyncio.CancelledError) as error:
+                end = "commit" if self.committed else "rollback"
+                logger.error("a step after the %s did not finish: %r", end, error, exc_info=error)
+
+
+CURRENT_STEPS: Final[ContextVar[Steps]] = ContextVar("streamfw_steps")
+
+
+async def after_commit(step: Step, otherwise: Step | None = None) -> None:
+    """Call `step` after the transaction of the current handler is committed, or at once if there is no transaction.
+
+    `otherwise` is called instead after a rollback, and after a commit whose answer was lost. Both take no arguments and
+    may be async. They run outside of the transaction, in the order of these calls, before the worker takes its next
+    message. There, an error is logged and does not change the outcome of the message.
+    """
+    if not callable(step) or not (otherwise is None or callable(otherwise)):
+        raise TypeError("after_commit takes functions, not their results: after_commit(lambda: notify(order))")
+    steps = CURRENT_STEPS.get(None)
+    if steps is not None and steps.committed is None:
+        steps.waiting.append((step, otherwise))
+    else:
+        await _take(step if steps is None or steps.committed else otherwise)
+
+
+async def _take(step: Step | None) -> None:
+    if step is not None and isawaitable(result := step()):
+        await result
 
 
 def too_late(messages: Sequence[Outgoing]) -> list[PublishError | None]:

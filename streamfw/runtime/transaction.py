@@ -13,7 +13,7 @@ from streamfw.middleware import Call
 from streamfw.observe.logs import about
 from streamfw.outcome import ACK, RELEASE, SETTLED, Ack, NotBegun, Outcome, as_outcome
 from streamfw.printable import one_line
-from streamfw.unit_of_work import CURRENT_UNIT
+from streamfw.unit_of_work import CURRENT_STEPS, CURRENT_UNIT, Steps
 
 __all__ = ["in_transaction", "transactional"]
 
@@ -30,7 +30,7 @@ def transactional(call: Call, source: Callable[[], Source], batch: bool) -> Call
 
 def in_transaction(call: Call, begin: Begin, batch: bool, after: Outcome) -> Call:
     """Return `call` inside the transaction that `begin` returns for some deliveries. An acknowledgement commits it, and
-    has the outcome `after`. Any other outcome rolls it back.
+    has the outcome `after`. Any other outcome rolls it back. The steps of `after_commit` run when it has been left.
 
     Only errors that the handler raised or caused are failures of the message:
 
@@ -45,12 +45,13 @@ def in_transaction(call: Call, begin: Begin, batch: bool, after: Outcome) -> Cal
     async def call_in_transaction(message: Any) -> Any:
         deliveries: Sequence[Any] = message.messages if batch else (message,)
         failure: BaseException | None = None
-        began = False
+        began = committed = False
+        steps = Steps()
         try:
             async with begin(deliveries) as unit:
                 began = True
                 message.unit = unit
-                token = CURRENT_UNIT.set(unit)
+                token, steps_token = CURRENT_UNIT.set(unit), CURRENT_STEPS.set(steps)
                 try:
                     outcome = _one_outcome(await _result(call, message), batch)
                 except BaseException as error:
@@ -59,9 +60,11 @@ def in_transaction(call: Call, begin: Begin, batch: bool, after: Outcome) -> Cal
                 finally:
                     message.unit = None
                     CURRENT_UNIT.reset(token)
+                    CURRENT_STEPS.reset(steps_token)
                 if outcome is not ACK:
                     return outcome  # leaving without finish rolls back
                 await unit.finish(ACK)
+            committed = failure is None  # some transactions commit only when they are left
         except PartialFailure as partial:
             # Everything was rolled back, so no message of the batch may be acknowledged.
             raise _first_error(partial) from partial
@@ -84,6 +87,9 @@ def in_transaction(call: Call, begin: Begin, batch: bool, after: Outcome) -> Cal
             raise  # so often in a row that the handler must be the cause
         finally:
             failure = None  # no cycle through this frame
+            steps.committed = committed
+            if steps.waiting:
+                await steps.run()
         return after
 
     return call_in_transaction
