@@ -68,6 +68,7 @@ class Builder:
         self._brokers: dict[str, Broker] = {}
         self._publishers: list[Publisher[Any]] = []
         self._sync_publishers: list[SyncPublisher[Any]] = []
+        self._internal: list[object] = []  # handlers of the framework itself
         self._schedules: list[Scheduled] = []
         self._places: dict[tuple[str, Hashable], tuple[str, Subscription]] = {}
         self._member = f"{socket.gethostname()}-{os.getpid()}-{os.urandom(3).hex()}"
@@ -91,7 +92,9 @@ class Builder:
             )
         for mistake in self._outbox.mistakes():
             self.wrong("outbox", mistake)
-        declared = [*declared, *self._outbox.relays()]
+        relays = self._outbox.relays()
+        self._internal = [relay.handler for relay in relays]
+        declared = [*declared, *relays]
         for name in self._settings.subscribers:
             if name not in (names := [_handler_name(d) for d in declared]):
                 self._errors.append(ConfigError(f"subscribers.{name}", f"no handler has this name{near(name, names)}"))
@@ -141,7 +144,7 @@ class Builder:
         users = [
             (
                 _user(one.declaration, one.subscription, one.capabilities),
-                [*self._middleware, *one.declaration.middleware, *one.compiled.components],
+                [*self._middleware_of(one.declaration), *one.compiled.components],
             )
             for one in subscribers
         ]
@@ -346,11 +349,15 @@ class Builder:
         publisher.bind(self._publish_paths[publisher.broker])
         self._publishers.append(publisher)
 
+    def _middleware_of(self, d: Declaration) -> Sequence[Middleware]:
+        """Return the declared middleware of a subscriber. That of the app is for the user's handlers only."""
+        return d.middleware if d.handler in self._internal else (*self._middleware, *d.middleware)
+
     def _layers(self, d: Declaration, subscription: Subscription, capabilities: Capabilities) -> list[Middleware]:
         """Return the middleware of a subscriber. Components among it may have one for each subscriber."""
         user = _user(d, subscription, capabilities)
         layers: list[Middleware] = []
-        for layer in (*self._middleware, *d.middleware):
+        for layer in self._middleware_of(d):
             given: object = layer
             own = given.for_subscriber(user) if isinstance(given, Component) else None
             layers.append(layer if own is None else own)
@@ -374,7 +381,7 @@ class Builder:
         limiter: Limiter | None,
     ) -> BuiltSubscriber:
         log = SubscriberLog(d.where, subscription)
-        told = telling(log.failed, (*self._middleware, *d.middleware))
+        told = telling(log.failed, self._middleware_of(d))
         policy = Policy(d.attempts, d.backoff, d.on_error, subscription.dead_letter is not None, told)
         run_elsewhere(self._offload, d, d.codec or self._codec, compiled)
         call: Call = compiled.call
