@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import signal
 from collections.abc import Callable, Iterator, Mapping
@@ -16,8 +17,11 @@ import pytest
 from tests.services import kafka as kafka_services
 from tests.services import postgres as services
 from tests.services import rabbit as rabbit_services
+from tests.services._homes import keep_files_in_memory
 
 pytest_plugins = ["tests.leaked_connections"]
+
+keep_files_in_memory()
 
 # A run in the background, or under `nohup`, ignores these; the programs that tests start would inherit it.
 for _number, _handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):
@@ -36,6 +40,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if not config.getoption("--soak"):
         config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("soak")])
         items[:] = [item for item in items if not item.get_closest_marker("soak")]
+
+
+def pytest_collection_finish() -> None:
+    # Otherwise each full collection walks all modules and tests, and stalls the running test's event loop.
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_asyncio_loop_factories(config: pytest.Config, item: pytest.Item) -> Mapping[str, LoopFactory]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar, overload
@@ -12,35 +13,56 @@ from streamfw import App
 from streamfw.publishing.replies import ReplyInbox
 from streamfw.runtime.pump import Pump
 
-__all__ = ["eventually", "eventually_blocking"]
+__all__ = ["PATIENCE", "eventually", "eventually_blocking", "worked_off"]
 
 T = TypeVar("T")
 
+PATIENCE = 60.0
+"""Seconds after which a wait counts as a hang. A passing test never waits this long."""
+
 _POLL = 0.005
+_SLOW_POLL = 0.05
 
 
 @overload
 async def eventually(condition: Callable[[], Awaitable[T]], deadline: float = ..., message: str = ...) -> T: ...
 @overload
 async def eventually(condition: Callable[[], T], deadline: float = ..., message: str = ...) -> T: ...
-async def eventually(condition: Callable[[], object], deadline: float = 10.0, message: str = "") -> object:
+async def eventually(condition: Callable[[], object], deadline: float = PATIENCE, message: str = "") -> object:
     """Wait until `condition` (a function or a coroutine function) is true, and return what it returned.
 
     Fails after `deadline` seconds, with `message` or the condition's source, and with what it returned last. What the
     condition raises is not caught.
     """
-    end = time.monotonic() + deadline
+    began = time.monotonic()
     while True:
+        waited = time.monotonic() - began
         value = condition()
         result = await value if inspect.isawaitable(value) else value
         if result:
             return result
-        if time.monotonic() > end:
+        if waited >= deadline:
             raise AssertionError(_failure(condition, deadline, message, result))
-        await asyncio.sleep(_POLL)
+        # Asking a server takes CPU time from the work that we wait for.
+        await asyncio.sleep(min(_POLL + waited / 20, _SLOW_POLL) if inspect.isawaitable(value) else _POLL)
 
 
-def eventually_blocking(condition: Callable[[], T], deadline: float = 10.0, message: str = "") -> T:
+async def worked_off(left: Callable[[], Awaitable[int] | int], message: str = "", patience: float = PATIENCE) -> None:
+    """Wait until `left`, a count of remaining work, is 0 or less. Fails after `patience` seconds without a new low."""
+    least, since = math.inf, time.monotonic()
+    while True:
+        asked, value = time.monotonic(), left()
+        count = await value if inspect.isawaitable(value) else value
+        if count <= 0:
+            return
+        if count < least:
+            least, since = count, asked
+        elif asked - since >= patience:
+            raise AssertionError(f"no progress, {_failure(left, patience, message, count)}")
+        await asyncio.sleep(_SLOW_POLL)
+
+
+def eventually_blocking(condition: Callable[[], T], deadline: float = PATIENCE, message: str = "") -> T:
     """The same for a test without an event loop."""
     end = time.monotonic() + deadline
     while True:

@@ -16,7 +16,17 @@ from typing import NoReturn, TypeVar
 from streamfw_postgres.embedded.sharing import Shared
 from streamfw_postgres.embedded.steps import EmbeddedError, Steps, run
 
-__all__ = ["Service", "fail", "free_port", "is_free", "register", "remembered", "run_directory", "running"]
+__all__ = [
+    "Service",
+    "fail",
+    "free_port",
+    "is_free",
+    "keep_files_in_memory",
+    "register",
+    "remembered",
+    "run_directory",
+    "running",
+]
 
 
 class Service(ABC):
@@ -56,6 +66,18 @@ _leftovers: dict[str, Callable[[Path], Service]] = {}
 def register(prefix: str, service: Callable[[Path], Service]) -> None:
     """Let `run_directory` remove homes whose names begin with `prefix`; `service` makes the object that ends one."""
     _leftovers[prefix] = service
+
+
+def keep_files_in_memory() -> None:
+    """Put temporary files into ``/dev/shm``, unless it is small, forbids programs, or `TMPDIR` is set.
+
+    Tests kill processes and never the machine, so waiting for a disk proves nothing.
+    """
+    memory = "/dev/shm"
+    if "TMPDIR" in os.environ or not os.access(memory, os.W_OK):
+        return
+    if shutil.disk_usage(memory).free >= 6 << 30 and not os.statvfs(memory).f_flag & os.ST_NOEXEC:
+        os.environ["TMPDIR"] = tempfile.tempdir = memory
 
 
 def run_directory(run_id: str) -> Path:

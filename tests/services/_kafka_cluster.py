@@ -95,7 +95,7 @@ ONE = Kind("kafka", secure=True)
 THREE = Kind("kafka3", nodes=3)
 
 _MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
-_START = 60.0
+_START = 150.0
 
 
 # ---------------------------------------------------------------------- one cluster

@@ -253,7 +253,7 @@ def format_nodes(nodes: Sequence[Node], java: Java, cluster: str, logins: Sequen
             ended.callback(process.kill)
             processes.append((node, process))
         for node, process in processes:
-            if process.wait(60) != 0:
+            if process.wait(150) != 0:
                 raise KafkaServerError(f"Kafka could not format {node.home}:\n{node.said()}")
 
 

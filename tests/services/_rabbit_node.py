@@ -38,7 +38,7 @@ USER = "streamfw"
 _HOST = "localhost"
 _STREAMS = "rabbitmq_stream"
 _MARK = "=== start\n"
-_START = 60.0
+_START = 150.0
 _STOP = 20.0
 
 # A queue that moves on what has waited publishes it again when no confirm came, by default after three minutes. A pause
@@ -165,6 +165,7 @@ class Node:
             "RABBITMQ_MNESIA_BASE": str(home / "data"),
             "RABBITMQ_LOG_BASE": str(home),
             "RABBITMQ_LOGS": "-",
+            "RABBITMQ_SCHEDULER_BIND_TYPE": "u",  # a bound scheduler waits for its core while another one is idle
             "RABBITMQ_PID_FILE": str(home / "rabbitmq.pid"),  # removed when it shuts down; ours stays
             "RABBITMQ_CONF_ENV_FILE": os.devnull,
             "RABBITMQ_CONFIG_FILE": str(home / "rabbitmq.conf"),

@@ -105,7 +105,11 @@ def _running(cluster: Cluster) -> Iterator[Cluster]:
 @contextmanager
 def shared(kind: Kind, directory: Path) -> Iterator[Kafka]:
     """Use the one server of this kind that all workers of the run share."""
-    with _running(Cluster(kind, directory / kind.name)) as cluster:
+    settings = {
+        "broker.session.timeout.ms": "60000",  # on a busy machine it would fence itself
+        "log.index.size.max.bytes": str(64 << 10),
+    }
+    with _running(Cluster(kind, directory / kind.name, settings=settings)) as cluster:
         yield cluster.facts()
 
 

@@ -7,6 +7,9 @@ a test asks for it, and with `wal_level=logical`.
 
 from __future__ import annotations
 
+import base64
+import hashlib
+import hmac
 import os
 import secrets
 import shutil
@@ -199,11 +202,12 @@ class _Service(Service):
         settings = dict(self._settings)
         if self.kind.tls:
             settings |= _tls(self.home, account)
+        password = remembered(self.home / "password", lambda: secrets.token_urlsafe(16))
         return PostgresServer(
             binaries,
             self.home,
             account=account,
-            password=remembered(self.home / "password", lambda: secrets.token_urlsafe(16)),
+            password=_cheap_verifier(password) if self.home.name == self.kind.name else password,
             port=int(remembered(self.home / "port", lambda: str(free_port()))),
             listen="127.0.0.1",
             settings=settings,
@@ -315,7 +319,8 @@ register("postgres", lambda home: _Service(NEWEST, home))
 @contextmanager
 def shared(kind: Kind, directory: Path) -> Iterator[Postgres]:
     """Use the one server of this kind that all workers of the run share."""
-    with running(_Service(kind, directory / kind.name)) as service:
+    settings = {"max_wal_senders": "60", "max_replication_slots": "60", "max_connections": "500"}
+    with running(_Service(kind, directory / kind.name, settings=settings)) as service:
         yield service.facts()
 
 
@@ -353,7 +358,9 @@ class Databases:
     def create(self) -> Postgres:
         """Make a new empty database."""
         database = f"{self._prefix}_{secrets.token_hex(6)}"
-        self._portal.call(self._connection.execute, f'create database "{database}"')
+        # The default writes the whole template to the log, which every reader of a slot must then get through.
+        how = "strategy file_copy" if self._connection.get_server_version().major >= 15 else ""
+        self._portal.call(self._connection.execute, f'create database "{database}" {how}')
         return self._server.named(database)
 
     def drop(self, database: Postgres) -> None:
@@ -362,6 +369,18 @@ class Databases:
 
 
 # ---------------------------------------------------------------------- what they are made of
+
+
+def _cheap_verifier(password: str) -> str:
+    """Return a SCRAM verifier (RFC 5803) of one iteration, for shared servers. Postgres stores it as it is.
+
+    asyncpg computes the usual 4,096 iterations in Python, for every connection.
+    """
+    salt = secrets.token_bytes(16)
+    salted = hashlib.pbkdf2_hmac("sha256", password.encode(), salt, 1)
+    stored = hashlib.sha256(hmac.digest(salted, b"Client Key", "sha256")).digest()
+    parts = (salt, stored, hmac.digest(salted, b"Server Key", "sha256"))
+    return "SCRAM-SHA-256$1:{}${}:{}".format(*(base64.b64encode(part).decode() for part in parts))
 
 
 def _tls(home: Path, account: Account) -> dict[str, str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.helpers import eventually, eventually_blocking
+from tests.helpers import eventually, eventually_blocking, worked_off
 
 
 async def test_it_returns_what_the_condition_returned_when_it_is_true() -> None:
@@ -41,3 +41,9 @@ def test_without_an_event_loop() -> None:
     assert eventually_blocking(lambda: next(values)) == 5
     with pytest.raises(AssertionError, match="never"):
         eventually_blocking(lambda: False, deadline=0.0, message="never")
+
+
+async def test_work_is_waited_for_as_long_as_it_gets_less() -> None:
+    await worked_off(iter([3, 2, 1, 0]).__next__, patience=0.0)
+    with pytest.raises(AssertionError, match=r"no progress.*the queue \(last: 2\)"):
+        await worked_off(iter([3, 2, 2, 0]).__next__, "the queue", patience=0.0)
