@@ -7,6 +7,7 @@ from collections.abc import Iterable
 import msgspec
 
 from streamfw.broker import Broker, Capabilities, Connection, Subscription
+from streamfw.brokerkit.addresses import address_of_url
 
 from .connection import KafkaConnection, subscription_mistakes
 from .settings import Compression, Isolation, Sasl, Settings, parsed
@@ -122,6 +123,10 @@ class KafkaBroker(Broker):
     def mistakes(self, subscription: Subscription) -> Iterable[str]:
         """See `Broker.mistakes`."""
         return subscription_mistakes(subscription)
+
+    def address(self) -> str:
+        """See `Broker.address`."""
+        return address_of_url(f"kafka://{','.join(self._settings.bootstrap)}")
 
     def new_connection(self) -> Connection:
         """See `Broker.new_connection`."""

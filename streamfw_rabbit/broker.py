@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
 from typing import ClassVar
+from urllib.parse import quote
 
 import msgspec
 
 from streamfw.broker import Broker, Capabilities, Connection, Subscription
+from streamfw.brokerkit.addresses import address
 from streamfw_rabbit.publish.routing import REPLY_TO
 from streamfw_rabbit.stream.stream import Stream, capabilities_of_stream
 from streamfw_rabbit.topology.declarations import group_queue, retries
@@ -135,6 +137,11 @@ class RabbitBroker(Broker):
     def mistakes(self, subscription: Subscription) -> Iterable[str]:
         """See `Broker.mistakes`."""
         return subscription_mistakes(subscription, self._settings)
+
+    def address(self) -> str:
+        """See `Broker.address`. The usual ports with and without TLS lead to one server."""
+        servers = [(host, 5672 if port == 5671 else port) for host, port in self._settings.hosts]
+        return address("amqp", servers, quote(self._settings.vhost, safe=""))
 
     def new_connection(self) -> Connection:
         """See `Broker.new_connection`."""

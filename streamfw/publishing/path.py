@@ -151,6 +151,7 @@ class PublishPath:
     - `published`, `refused`: counts of accepted and refused messages.
     - `reachability`: shared with the broker's subscribers.
     - `outbox`: stores messages which are published in a transaction of its store.
+    - `may_be_away`: a store takes messages for this broker, so the app starts without it.
     - `strict_names`: messages to a name without subscribers are refused, also by brokers that would keep them.
     """
 
@@ -169,6 +170,7 @@ class PublishPath:
     ) -> None:
         self._outbox = outbox
         self._stores_all = outbox is not None and outbox.always
+        self.may_be_away = self._stores_all
         self._strict_names = strict_names
         self.broker, self.codec, self._capabilities = broker, codec, capabilities
         self._connection, self._inbox, self._caller_transaction = connection, inbox, caller_transaction

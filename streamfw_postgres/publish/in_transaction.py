@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
-from streamfw.errors import BrokerError, PublishError
+from streamfw.errors import BrokerError, BrokerRefused, PublishError
 from streamfw.message import Outgoing
 from streamfw.unit_of_work import too_late
 from streamfw_postgres.errors import DRIVER_ERRORS, translated
@@ -84,6 +84,16 @@ class TransactionPublisher:
                 return too_late(messages)
             writing = emit(partial(self._fetch, connection), messages, group, self._host.settings)
             return await _answered(messages, writing)
+
+    async def execute(self, connection: Pooled, sql: str, values: Sequence[object]) -> None:
+        """See `UnitOfWork.execute`."""
+        async with self._lock:
+            if self._over:
+                raise BrokerRefused("the transaction of the handler that started this task is over")
+            try:
+                await self._fetch(connection, sql, values)
+            except DRIVER_ERRORS as error:
+                raise translated(error, "publishing in a handler's transaction") from error
 
     async def _publish(self, connection: Pooled, messages: Sequence[Outgoing]) -> list[PublishError | None]:
         # Queues are registered on another connection, so that a registration holds no lock until the commit.

@@ -1,0 +1,45 @@
+"""The relays of an outbox, in their table."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from streamfw.relay_registry import KnownRelay, RelayRegistry
+from streamfw_postgres.schema.identifiers import placed
+from streamfw_postgres.schema.relays import ANNOUNCE_SQL, LOOK_SQL, MOVE_SQL, RELAYS
+
+if TYPE_CHECKING:
+    from streamfw_postgres.connection import PostgresConnection
+
+__all__ = ["PostgresRelayRegistry"]
+
+
+class PostgresRelayRegistry(RelayRegistry):
+    """See `RelayRegistry`. One relay uses it."""
+
+    def __init__(self, host: PostgresConnection) -> None:
+        self._host, self._role, self._schema = host, host.dedicated("outbox", 120.0), host.settings.schema
+        self._consumer: int | None = None
+
+    async def announce(self, queue: str, relay: KnownRelay, seconds: float) -> None:
+        """See `RelayRegistry.announce`. The group is committed first, so every transaction after `since` sees it."""
+        await self._host.require(RELAYS)
+        if self._consumer is None and not relay.emit:
+            self._consumer = await self._role.value(self._host.statements.register_group, queue, relay.group)
+        values = (queue, relay.app, relay.target, relay.group, list(relay.aliases), self._consumer, seconds)
+        await self._role.fetch(placed(ANNOUNCE_SQL, self._schema), *values, timeout=self._host.settings.command_timeout)
+
+    async def look(self, queue: str) -> tuple[Sequence[KnownRelay], Sequence[str]]:
+        """See `RelayRegistry.look`."""
+        sql = placed(LOOK_SQL, self._schema)
+        relays, filled = await self._role.row(sql, queue, timeout=self._host.settings.command_timeout)
+        return [KnownRelay(*one) for one in relays], filled
+
+    async def move(self, source: str, destination: str) -> int:
+        """See `RelayRegistry.move`."""
+        await self._host.ensure_queue(destination)
+        moved = await self._role.count(placed(MOVE_SQL, self._schema), source, destination)
+        if moved:
+            self._host.available(destination)
+        return moved
