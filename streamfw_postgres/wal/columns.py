@@ -18,7 +18,7 @@ from pg_type where oid = any($1::oid[])"""
 _MARKS_NO_KEY: Final = "fn"  # replica identities with which the log says that all columns, or none, are the key
 _PRIMARY_KEY: Final = """
 select array(select a.attname::text from pg_index i
-  join pg_attribute a on a.attrelid = i.indrelid and a.attnum = any(i.indkey)
+  join pg_attribute a on a.attrelid = i.indrelid and a.attnum = any(i.indkey[:i.indnkeyatts - 1])
   where i.indrelid = $1 and i.indisprimary)"""
 
 
@@ -32,7 +32,9 @@ class Columns:
     async def complete(self, relation: Relation) -> None:
         """Add how to read the columns, and what identifies a row. Raises `BrokerError`."""
         if relation.identity in _MARKS_NO_KEY:
-            relation.identify_by(await self._role.value(_PRIMARY_KEY, relation.oid))
+            key = set(await self._role.value(_PRIMARY_KEY, relation.oid))
+            # A part of a key identifies nothing.
+            relation.identify_by(key if key <= {column.name for column in relation.columns} else ())
         unknown = [column.type_oid for column in relation.columns if column.type_oid not in self._types]
         if unknown:
             await self._ask(unknown)

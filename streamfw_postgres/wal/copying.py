@@ -45,7 +45,7 @@ _AGAIN: Final = 5.0  # seconds between two looks for a copy that was requested
 # identifies rows by it.
 _COLUMNS: Final = """
 select c.oid, a.attname::text, a.atttypid, format_type(a.atttypid, a.atttypmod),
-  array_position(i.indkey::int[], a.attnum::int), a.attnum = any(coalesce(r.indkey, i.indkey))
+  array_position(i.indkey::int[], a.attnum::int), a.attnum = any(coalesce(r.indkey, i.indkey)), a.atttypmod
 from pg_class c join pg_namespace n on n.oid = c.relnamespace
 join pg_attribute a on a.attrelid = c.oid and a.attnum > 0 and not a.attisdropped and a.attgenerated = ''
 left join pg_index i on i.indrelid = c.oid and i.indisprimary
@@ -135,7 +135,7 @@ class Copier:
         if not key:
             raise BrokerRefused(f"Postgres: table {source.table!r} has no primary key, which Wal(snapshot=True) needs")
         condition, names = await self._role.row(_PUBLISHED, self._plan.publication, *source.place)
-        columns = tuple(Column(row[1], row[2], row[5]) for row in rows if not names or row[1] in names)
+        columns = tuple(Column(row[1], row[2], row[5], row[6]) for row in rows if not names or row[1] in names)
         relation = Relation(rows[0][0], *source.place, "d", columns)
         await self._reader.learn(relation)
         return _Table(relation, tuple((row[1], row[3]) for row in key), condition)

@@ -27,6 +27,7 @@ __all__ = [
     "LogicalMessage",
     "Relation",
     "Transaction",
+    "packed_values",
 ]
 
 _BEGIN: Final = struct.Struct("!xqqI").unpack_from
@@ -56,6 +57,11 @@ class Transaction(msgspec.Struct, gc=False):
     lsn: int
     committed_at: float
     xid: int
+    previous: int = 0
+    """The end of the transaction before it in this session."""
+    origin: str | None = None
+    """The replication origin, if the transaction was replayed from another server."""
+    origin_lsn: int | None = None
 
 
 class Column(msgspec.Struct, frozen=True):
@@ -64,6 +70,8 @@ class Column(msgspec.Struct, frozen=True):
     name: str
     type_oid: int
     key: bool
+    modifier: int = -1
+    """``atttypmod``, such as the precision."""
 
 
 class Relation(msgspec.Struct, eq=False):
@@ -91,7 +99,7 @@ class Relation(msgspec.Struct, eq=False):
 
     def identify_by(self, names: Collection[str]) -> None:
         """Let these columns identify a row."""
-        self.columns = tuple(Column(one.name, one.type_oid, one.name in names) for one in self.columns)
+        self.columns = tuple(msgspec.structs.replace(one, key=one.name in names) for one in self.columns)
         self.__post_init__()
 
     @property
@@ -116,6 +124,8 @@ class ChangedRow(msgspec.Struct, gc=False, eq=False):
     transaction: Transaction
     number: int
     data: bytes
+    lsn: int = 0
+    """The position of the change itself. 0 for a copied row."""
 
     def images(self) -> tuple[list[Any] | None, list[Any] | None]:
         """Return the old and the new row, each with one value per column: its text as bytes, None, or `UNCHANGED`. The
@@ -128,7 +138,12 @@ class ChangedRow(msgspec.Struct, gc=False, eq=False):
         if data[5] == 78:  # N: an update without the old row
             return None, _values(data, 6)[0]
         old, at = _values(data, 6)
-        return old, None if self.operation == "delete" else _values(data, at + 1)[0]
+        if self.operation == "delete":
+            return old, None
+        new = _values(data, at + 1)[0]
+        if UNCHANGED in new:  # the old row has a large value that is part of the identity
+            new = [was if now is UNCHANGED and was is not None else now for was, now in zip(old, new, strict=True)]
+        return old, new
 
     def parts(self, debezium: bool = False) -> dict[str, Any]:
         """Return the change as values that JSON has, with the names of `Change`. `debezium`: in its forms."""
@@ -196,6 +211,17 @@ def _values(data: bytes, at: int) -> tuple[list[Any], int]:
     return values, at
 
 
+def packed_values(values: Collection[bytes | Unchanged | None]) -> bytes:
+    """Return a row in the form that the log has."""
+    parts = [len(values).to_bytes(2)]
+    for value in values:
+        if isinstance(value, bytes):
+            parts += (b"t", len(value).to_bytes(4), value)
+        else:
+            parts.append(b"n" if value is None else b"u")
+    return b"".join(parts)
+
+
 def _text(data: bytes, at: int) -> tuple[str, int]:
     end = data.index(b"\0", at)
     return data[at:end].decode(), end + 1
@@ -207,59 +233,64 @@ class Decoder:
     def __init__(self) -> None:
         self._relations: dict[int, Relation] = {}
         self._transaction = Transaction(0, 0.0, 0)
-        self._number = 0
+        self._number = self._previous = 0
         self.inside = False
         """Whether the end of a transaction is still to come."""
 
-    def decode(self, data: bytes) -> list[Event]:
+    def decode(self, data: bytes, position: int = 0) -> list[Event]:
         """Return what a message means. Usually that is one event. Raises `BrokerRefused` for prepared transactions."""
         kind = data[0]
         if kind in _OPERATIONS:
             row = ChangedRow(
-                _OPERATIONS[kind], self._relations[_OID(data, 1)[0]], self._transaction, self._number, data
+                _OPERATIONS[kind], self._relations[_OID(data, 1)[0]], self._transaction, self._number, data, position
             )
             self._number += 1
             return [row]
         if kind == 66:  # B: begin
             lsn, committed_at, xid = _BEGIN(data)
-            self._transaction, self._number = Transaction(lsn, committed_at / 1e6 + _EPOCH, xid), 0
+            self._transaction, self._number = Transaction(lsn, committed_at / 1e6 + _EPOCH, xid, self._previous), 0
             self.inside = True
             return []
         if kind == 67:  # C: commit
-            self.inside = False
-            return [Commit(self._transaction, _COMMIT(data)[2])]
+            self.inside, self._previous = False, _COMMIT(data)[2]
+            return [Commit(self._transaction, self._previous)]
         if kind == 82:  # R: relation
             relation = _relation(data)
             self._relations[relation.oid] = relation
             return [relation]
         if kind == 77:  # M: logical message
-            return [self._message(data)]
+            return self._message(data)
         if kind == 84:  # T: truncate
-            return self._truncated(data)
-        if kind in (89, 79):  # Y: type, O: origin
+            return self._truncated(data, position)
+        if kind == 79:  # O: origin
+            self._transaction.origin_lsn, self._transaction.origin = int.from_bytes(data[1:9]), _text(data, 9)[0]
+            return []
+        if kind == 89:  # Y: type
             return []
         raise BrokerRefused(
             f"Postgres: the log has a message of the unknown kind {chr(kind)!r}. Slots with two_phase=true are not "
             "supported"
         )
 
-    def _message(self, data: bytes) -> LogicalMessage:
+    def _message(self, data: bytes) -> list[Event]:
         transactional = data[1] & 1
         (lsn,) = struct.unpack_from("!q", data, 2)
         prefix, at = _text(data, 10)
         (length,) = _LENGTH(data, at)
         content = data[at + 4 : at + 4 + length]
-        if not transactional:  # it stands for itself, also between the changes of a transaction
-            return LogicalMessage(prefix, content, Transaction(lsn, 0.0, 0), 0)
+        if not transactional:
+            # Its position is the end of its record, where a commit may begin. So it comes before that one's change 0.
+            alone = Transaction(lsn, 0.0, 0)
+            return [LogicalMessage(prefix, content, alone, -1), Commit(alone, lsn)]
         self._number += 1
-        return LogicalMessage(prefix, content, self._transaction, self._number - 1)
+        return [LogicalMessage(prefix, content, self._transaction, self._number - 1)]
 
-    def _truncated(self, data: bytes) -> list[Event]:
+    def _truncated(self, data: bytes, position: int) -> list[Event]:
         (count,) = _LENGTH(data, 1)
         found: list[Event] = []
         for place in range(count):
             relation = self._relations[_OID(data, 6 + 4 * place)[0]]
-            found.append(ChangedRow("truncate", relation, self._transaction, self._number, data))
+            found.append(ChangedRow("truncate", relation, self._transaction, self._number, data, position))
             self._number += 1
         return found
 
@@ -275,6 +306,6 @@ def _relation(data: bytes) -> Relation:
     for _ in range(count):
         key = bool(data[at] & 1)
         name, at = _text(data, at + 1)
-        columns.append(Column(name, _OID(data, at)[0], key))
+        columns.append(Column(name, _OID(data, at)[0], key, _LENGTH(data, at + 4)[0]))
         at += 8
     return Relation(oid, schema or "pg_catalog", table, identity, tuple(columns))

@@ -182,7 +182,7 @@ class ReplicationStream(asyncio.Protocol):
     def _received(self, data: bytes, at: int, after: int) -> None:
         if data[at] == 119:  # w: a part of the log
             size = after - at
-            for event in self._decoder.decode(data[at + 25 : after]):
+            for event in self._decoder.decode(data[at + 25 : after], _LONG(data, at + 1)[0]):
                 self.events.append((event, size))
                 self._bytes += size
                 self._all_confirmed = False
