@@ -129,14 +129,21 @@ class App:
                 self._mistakes.append(("broker", "is the broker 'default', which brokers= names too"))
             self._brokers["default"] = broker
         self._lifespan, self._middleware = lifespan, middleware
-        self._publish_middleware, self._publishers = publish_middleware, list(publishers)
+        self._publish_middleware, self._publishers = publish_middleware, self._listed("publishers", publishers)
         self._codec: Codec = codec if codec is not None else JsonCodec()
-        self._observation, self._components = Observation(tracer, durations), list(components)
+        self._observation, self._components = Observation(tracer, durations), self._listed("components", components)
         self._outbox = Outbox(outbox) if isinstance(outbox, str) else outbox
         self._built: Built | None = None
         self._settings: Settings | None = None
         self._current: AppRun | None = None
         self._on_connect: Callable[[str, Connection], None] | None = None  # for tests, which record what is published
+
+    def _listed(self, option: str, values: Iterable[R]) -> list[R]:
+        given: object = values
+        if isinstance(given, Iterable) and not isinstance(given, str):
+            return list(values)
+        self._mistakes.append((option, f"a list is needed, not {type(given).__name__}: write {option}=[..]"))
+        return []
 
     # -- declaring
 

@@ -48,13 +48,15 @@ class RunningApp(Protocol):
 
 class UsingSubscriber(msgspec.Struct, frozen=True, kw_only=True):
     """A subscriber that uses a component. `where`: how errors name it. `store`: the broker in whose transaction its
-    handler runs, if any."""
+    handler runs, if any. `app`: the name of its app. `middleware`: all that it has, the outermost first."""
 
     where: str
     broker: str
     subscription: Subscription
     capabilities: Capabilities
     store: str | None = None
+    app: str = ""
+    middleware: tuple[object, ...] = ()
 
 
 class ComponentUse(msgspec.Struct, frozen=True, kw_only=True):
@@ -118,8 +120,9 @@ class Component:
         return None
 
     def message_ended(self, message: Message, outcome: Outcome) -> None:
-        """Note that a message became a dead letter, or was dropped. Only called for subscribers that have this
-        component among their middleware. A success is seen by the middleware itself."""
+        """Note that a message became a dead letter, was dropped, or was acknowledged as a duplicate by an inbox
+        further out. Only called for subscribers that have this component among their middleware. A success is seen by
+        the middleware itself."""
 
     # -- parameters of handlers
 

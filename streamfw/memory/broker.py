@@ -83,6 +83,7 @@ class MemoryBroker(Broker):
         priorities=True,
         replies=True,
         store=True,
+        publishing_transactions=True,
         schedules=True,
         unique=True,
         max_body=16 * 1024 * 1024,
