@@ -25,6 +25,8 @@ Errors are in `streamfw.errors`, codecs in `streamfw.codec`. Brokers are written
 import importlib as _importlib
 import typing as _typing
 
+from .deprecated import imports as _released
+
 if _typing.TYPE_CHECKING:
     from .app import App
     from .declaration import Batch, subscriber
@@ -90,12 +92,13 @@ _NAMES = {
     "scheduling.marks": "cron every",
 }
 _MODULES = {name: module for module, names in _NAMES.items() for name in names.split()}
+_released.install()
 
 
 def __getattr__(name: str) -> _typing.Any:
     module = _MODULES.get(name)
     if module is None:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return _released.moved(__name__, name, stacklevel=4)
     value = globals()[name] = getattr(_importlib.import_module(f"{__name__}.{module}"), name)
     return value
 

@@ -20,6 +20,7 @@ from streamfw.build.built import AppDeclaration, Built
 from streamfw.build.placement import offload_mistakes
 from streamfw.config.reading import read
 from streamfw.config.settings import Settings
+from streamfw.deprecated.members import released_app
 from streamfw.functions import location_of
 from streamfw.observe.health import AppHealth, health_of
 from streamfw.observe.logs import configure_logging
@@ -50,6 +51,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 R = TypeVar("R")
 
 
+@released_app
 class App:
     """An application.
 

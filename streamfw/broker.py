@@ -42,6 +42,9 @@ from typing import Any, ClassVar, Final, Literal, Protocol, TypeAlias, runtime_c
 
 import msgspec
 
+from streamfw.deprecated.imports import keep_names
+from streamfw.deprecated.members import place_of, released_broker, renamed_method
+
 from .administration import DeadLetters, QueueStatus
 from .brokerkit.cancellation import to_its_end
 from .delivery import Delivery
@@ -157,6 +160,7 @@ class Capabilities(msgspec.Struct, frozen=True, kw_only=True):
     max_body: int | None = None
 
 
+@renamed_method("vouch", "claims_valid_for", look="check")
 class PumpControl(Protocol):
     """How a source holds its pump while deliveries move to another process. Costs a comparison per message."""
 
@@ -301,6 +305,7 @@ class Subscription:
         return f"Subscription({self.name!r}, group={self.group!r})"
 
 
+@renamed_method("vouch", "claims_valid_for", look="check")
 class _NoPump:
     """Used when a source runs without a runtime."""
 
@@ -575,6 +580,7 @@ class Connection(ABC):
         raise Unsupported(f"{type(self).__name__} cannot show waiting messages")
 
 
+@released_broker
 class Broker(ABC):
     """A configured broker. Constructing it does no I/O. Its `repr` shows no password.
 
@@ -635,8 +641,9 @@ class Broker(ABC):
         By default, each group of a name has its own queue, unless the source object says otherwise (`NamesQueue`).
         """
         source = subscription.source
-        own = (subscription.name, subscription.group)
-        return source.queue_of(subscription.group) if isinstance(source, NamesQueue) else own
+        if isinstance(source, NamesQueue):
+            return source.queue_of(subscription.group)
+        return place_of(source, subscription.group, (subscription.name, subscription.group))
 
     def ordered_source(self, name: str) -> str | object:
         """Return what to subscribe to for messages of `name` in order by key, if a plain name may not keep it."""
@@ -665,3 +672,6 @@ class Broker(ABC):
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.describe()!r})"
+
+
+keep_names(__name__)

@@ -10,13 +10,14 @@ from typing import Literal
 import msgspec
 
 from streamfw.broker import Position, Route, Subscription
+from streamfw.deprecated.members import ReleasedTopic
 
 from .settings import is_legal_name
 
 __all__ = ["Topic", "name_mistake", "topic_of", "whole"]
 
 
-class Topic(msgspec.Struct, frozen=True, repr_omit_defaults=True):
+class Topic(msgspec.Struct, frozen=True, repr_omit_defaults=True, metaclass=ReleasedTopic):
     """A Kafka topic: ``@subscriber(Topic("orders", start="latest"))``.
 
     - `name`: the topic. With `pattern`, it only names the subscriber and its dead letter topic.

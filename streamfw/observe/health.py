@@ -7,6 +7,7 @@ from collections import Counter
 import msgspec
 
 from streamfw.broker import Health
+from streamfw.deprecated.members import released_health_of
 
 from .snapshot import AppSnapshot
 
@@ -25,6 +26,7 @@ class AppHealth(msgspec.Struct, frozen=True):
     components: dict[str, Health] = {}
 
 
+@released_health_of
 def health_of(app: AppSnapshot) -> AppHealth:
     """Return the health of an app."""
     running = [one for one in app.subscribers if one.running or one.paused]

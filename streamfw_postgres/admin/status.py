@@ -60,7 +60,7 @@ class QueueStatus(msgspec.Struct, frozen=True):
     recovered: int
     dead: int
     owned: bool
-    paused: bool
+    paused: bool = False
 
 
 class TableStatus(msgspec.Struct, frozen=True):
@@ -77,7 +77,7 @@ class TableStatus(msgspec.Struct, frozen=True):
     vacuumed: float | None
     xmin_age: int
     oldest_transaction: float
-    held_by: str | None
+    held_by: str | None = None
 
 
 class Status(msgspec.Struct, frozen=True):

@@ -76,10 +76,12 @@ class EmbeddedServer:
     user: str
     database: str
     password: str = field(repr=False)
-    use: _Use = field(repr=False, compare=False)
+    use: _Use | None = field(default=None, repr=False, compare=False)
 
     async def revive(self) -> EmbeddedServer:
         """Start the server again if it was killed, and return how to reach it. Raises `EmbeddedError`."""
+        if self.use is None:
+            return self
         await _drive(self.use.revive(), self.path)
         return self.use.facts()
 

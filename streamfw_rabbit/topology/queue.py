@@ -10,6 +10,7 @@ import msgspec
 
 from streamfw.broker import Route
 from streamfw.brokerkit.option_errors import near
+from streamfw.deprecated.members import renamed_method
 from streamfw_rabbit.amqp.channel import FieldValue
 from streamfw_rabbit.settings import LEAST_LIMIT, Declare
 
@@ -56,6 +57,7 @@ class Binding(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     arguments: Mapping[str, FieldValue] = {}
 
 
+@renamed_method("place", "queue_of")
 class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     """An existing or new queue: ``@subscriber(RabbitQueue("emails", bind="mail.*", exchange=Exchange("events")))``.
 

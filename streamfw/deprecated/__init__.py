@@ -1,0 +1,11 @@
+"""Names of earlier releases. Each one works, and warns with its new form; see ``docs/upgrading.md``.
+
+`imports` has moved modules and names, `members` renamed methods and arguments, and `removed` the rest.
+"""
+
+import warnings
+
+
+def warn(old: str, new: str, stacklevel: int = 3) -> None:
+    """Warn at the line that called the caller."""
+    warnings.warn(f"{old} is deprecated: use {new}", DeprecationWarning, stacklevel=stacklevel)

@@ -1,0 +1,103 @@
+"""Import paths of earlier releases."""
+
+from __future__ import annotations
+
+import sys
+from functools import partial
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any, Final
+
+from . import warn
+
+_MODULES: Final = {
+    "streamfw.ending": "streamfw.brokerkit.cancellation",
+    "streamfw.handler": "streamfw.parameters streamfw.message streamfw.middleware streamfw.codec "
+    "streamfw.build.signature",
+    "streamfw.injection": "streamfw.build.injection",
+    "streamfw.options": "streamfw.build.declaration_checks",
+    "streamfw.positions": "streamfw.brokerkit.watermark",
+    "streamfw.publisher": "streamfw.publishing.publisher",
+    "streamfw.subscriber": "streamfw.declaration",
+    "streamfw.sync_publisher": "streamfw.publishing.sync_publisher",
+    "streamfw.urls": "streamfw.brokerkit.urls",
+}
+"""Modules that are gone, and the modules that have their names now."""
+
+_NAMES: Final = {
+    "streamfw": {
+        "streamfw.app": "AppHealth",
+        "streamfw.broker": "Broker Capabilities Connection DeadLetters Delivery Health Position PumpControl Settlement "
+        "Source Subscription UnitOfWork",
+        "streamfw.codec": "Codec JsonCodec MsgpackCodec RawCodec",
+        "streamfw.errors": "ArgumentError Blocked BrokerClosed BrokerError BrokerRefused BrokerUnavailable BuildError "
+        "ConfigError DecodeError LeaseLost MessageError NotRunning OutcomeUnknown PartitionRevoked Rejected "
+        "ReplyTimeout SettleError StaleDelivery TooLarge Unavailable Unroutable Unsupported WorkerDied",
+    },
+    "streamfw.config": {
+        "streamfw.brokerkit.option_errors": "WrongOptions choices_of near refuse",
+        "streamfw.config.brokers": "options_for schemes",
+        "streamfw.config.reading": "read",
+    },
+}
+"""Modules that still exist, and where some of their names went."""
+
+_RENAMED: Final = {
+    "streamfw.subscriber.Options": "streamfw.declaration.SubscriberOptions",
+    "streamfw.urls.Options": "streamfw.brokerkit.urls.BrokerOptions",
+}
+
+_REMOVED: Final = {
+    "streamfw.broker.Placed": "streamfw.broker.NamesQueue",
+    "streamfw.injection.Injector": "streamfw.component.Component",
+    "streamfw.urls.host_and_port": "streamfw.brokerkit.urls.UrlReader",
+}
+"""The names in `removed`, and their successors."""
+
+
+def moved(module: str, name: str, stacklevel: int = 3) -> Any:
+    """Return what `name` was in `module`, for its ``__getattr__``. Raises `AttributeError`."""
+    old = f"{module}.{name}"
+    if old in _REMOVED:
+        warn(old, _REMOVED[old], stacklevel)
+        return getattr(import_module(f"{__package__}.removed"), name)
+    homes = [home for home, names in _NAMES.get(module, {}).items() if name in names.split()]
+    homes += _MODULES.get(module, "").split()
+    if name == "__all__" and homes:
+        return [one for home in homes for one in getattr(import_module(home), name, ())]
+    for new in [_RENAMED[old]] if old in _RENAMED else [f"{home}.{name}" for home in homes]:
+        home, _, new_name = new.rpartition(".")
+        if not name.startswith("__") and hasattr(import_module(home), new_name):
+            warn(old, new, stacklevel)
+            return getattr(sys.modules[home], new_name)
+    raise AttributeError(f"module {module!r} has no attribute {name!r}")
+
+
+def keep_names(module: str) -> None:
+    """Let an imported module answer for the names that have left it."""
+    vars(sys.modules[module])["__getattr__"] = partial(moved, module)
+
+
+class _Finder:
+    """Finds and loads the modules that are gone."""
+
+    def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
+        if name not in _MODULES:
+            return None
+        is_package = any(other.startswith(f"{name}.") for other in _MODULES)
+        return ModuleSpec(name, self, is_package=is_package)  # type: ignore[arg-type]  # importlib.abc loads slowly
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        keep_names(module.__name__)
+
+
+def install() -> None:
+    """Make the old modules importable."""
+    finder = _Finder()
+    sys.meta_path.insert(0, finder)  # first, because a folder with only a stale __pycache__ would count as a package
+    # A real import would put this module in the place of the decorator with the same name.
+    finder.exec_module(sys.modules.setdefault("streamfw.subscriber", ModuleType("streamfw.subscriber")))

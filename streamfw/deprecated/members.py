@@ -1,0 +1,131 @@
+"""Decorators that keep the methods and arguments of earlier releases."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from functools import wraps
+from importlib import import_module
+from types import FunctionType
+from typing import Any, TypeVar, cast
+
+import msgspec
+
+from . import warn
+
+C = TypeVar("C", bound=type)
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def for_each_subclass(base: C, adapt: Callable[[Any], None]) -> C:
+    """Call `adapt` with `base`, and with each class that is derived from it later."""
+    kind: Any = base
+    earlier = vars(base).get("__init_subclass__")
+
+    def init_subclass(cls: Any, /, **options: object) -> None:
+        (earlier.__get__(None, cls) if earlier else super(kind, cls).__init_subclass__)(**options)
+        adapt(cls)
+
+    kind.__init_subclass__ = classmethod(init_subclass)
+    adapt(base)
+    return base
+
+
+def renamed_method(old: str, new: str, **arguments: str) -> Callable[[C], C]:
+    """Let a method be called and overridden under its old name. `arguments`: old and new names of its parameters."""
+
+    def adapt(cls: type) -> None:
+        own = vars(cls)
+        if new in own and old not in own:
+
+            def call(*args: object, **options: object) -> object:
+                warn(f"{cls.__name__}.{old}", new)
+                return own[new](*args, **{arguments.get(name, name): value for name, value in options.items()})
+
+            setattr(cls, old, call)
+        elif new not in own and isinstance(own.get(old), FunctionType):
+            warn(f"{cls.__name__}.{old}", new)
+            setattr(cls, new, own[old])
+
+    return lambda cls: for_each_subclass(cls, adapt)
+
+
+def renamed_argument(old: str, new: str) -> Callable[[F], F]:
+    """Accept a keyword argument under its old name."""
+
+    def decorate(function: F) -> F:
+        @wraps(function)
+        def call(*args: object, **options: object) -> object:
+            if old in options:
+                warn(f"{function.__qualname__}({old}=)", f"{new}=")
+                options[new] = options.pop(old)
+            return function(*args, **options)
+
+        return cast(F, call)
+
+    return decorate
+
+
+def released_broker(base: C) -> C:
+    """Accept brokers that override ``connect`` instead of ``new_connection``, and ``place``."""
+
+    def new_connection(self: object) -> None:
+        raise TypeError(f"{type(self).__name__} has no new_connection: use connect()")
+
+    def adapt(cls: Any) -> None:
+        if cls.connect is not vars(base)["connect"] and getattr(cls.new_connection, "__isabstractmethod__", False):
+            warn(f"overriding Broker.connect in {cls.__name__}", "new_connection")
+            cls.new_connection = new_connection
+
+    return for_each_subclass(renamed_method("place", "queue_of")(base), adapt)
+
+
+def place_of(source: object, group: str, default: Hashable) -> Hashable:
+    """Return the queue that a source object names with ``place``, or `default`."""
+    if not callable(place := getattr(source, "place", None)):
+        return default
+    warn(f"{type(source).__name__}.place", "queue_of")
+    return cast(Hashable, place(group))
+
+
+def released_app(cls: C) -> C:
+    """Add ``inject``, ``built``, ``inboxes`` and ``pumps`` to the app."""
+
+    def inject(self: Any, injector: object) -> None:
+        warn("App.inject", "App(components=[..]) or App.add_component")
+        self.add_component(import_module(f"{__package__}.removed").as_component(injector))
+
+    def view(name: str, read: Callable[[Any], object]) -> None:
+        def get(self: object) -> object:
+            warn(f"App.{name}", "App.snapshot()")
+            return read(self)
+
+        setattr(cls, name, property(get))
+
+    cast(Any, cls).inject = inject
+    view("built", lambda app: app._built)
+    view("inboxes", lambda app: list(app._current.inboxes.values()) if app._current else [])
+    view("pumps", lambda app: app._current.pumps if app._current else [])
+    return cls
+
+
+def released_health_of(function: F) -> F:
+    """Accept ``health_of(started, failure, pumps)``."""
+
+    @wraps(function)
+    def call(*args: object, **options: object) -> object:
+        if len(args) + len(options) == 1:
+            return function(*args, **options)
+        warn("health_of(started, failure, pumps)", "App.health()")
+        return import_module(f"{__package__}.removed").health_of(*args, **options)
+
+    return cast(F, call)
+
+
+class ReleasedTopic(msgspec.StructMeta):
+    """Accepts ``retry_topic`` as the fifth positional argument of a Kafka topic, where ``truncated`` is now."""
+
+    def __call__(cls, *args: object, **options: object) -> Any:
+        if len(args) > 4 and args[4] not in ("beginning", "end"):
+            warn("retry_topic as a positional argument", "retry_topic=")
+            args = (*args[:4], options.pop("truncated", "beginning"), *args[4:])
+        return super().__call__(*args, **options)

@@ -1,0 +1,63 @@
+"""Classes and functions of earlier releases whose successors have another shape."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Awaitable, Callable, Hashable, Sequence
+from typing import Any, Protocol, runtime_checkable
+
+from streamfw.component import Component
+from streamfw.observe.health import AppHealth
+from streamfw.runtime.pump import Pump
+
+_HOST = re.compile(r"(\[[0-9a-fA-F:.]+(?:%[\w.-]+)?\]|[\w.-]+)(?::(\d{1,5}))?")
+_Handler = Callable[[Sequence[object]], Awaitable[Any]]
+
+
+@runtime_checkable
+class Placed(Protocol):
+    """See `streamfw.broker.NamesQueue`."""
+
+    def place(self, group: str) -> Hashable: ...
+
+
+class Injector(Protocol):
+    """See `Component.claim` and `Component.fill`."""
+
+    def key(self, parameter: inspect.Parameter, hint: Any, /) -> object | None: ...
+
+    async def call(self, message: Any, keys: Sequence[Any], handler: _Handler, /) -> Any: ...
+
+
+def as_component(injector: Injector | Component) -> Component:
+    """Return the component that fills parameters with `injector`."""
+    if isinstance(injector, Component):
+        return injector
+    methods = {"claim": staticmethod(injector.key), "fill": staticmethod(injector.call)}
+    component: Component = type(type(injector).__name__, (Component,), methods)()
+    return component
+
+
+def health_of(started: bool, failure: BaseException | None, pumps: Sequence[Pump]) -> AppHealth:
+    """See `App.health`."""
+    places = [pump.plan.where for pump in pumps]
+    subscribers = {
+        where + (f" in group {pump.plan.subscription.group!r}" if places.count(where) > 1 else ""): pump.health()
+        for where, pump in zip(places, pumps, strict=True)
+    }
+    ok = started and failure is None and all(one.ok for one in subscribers.values())
+    return AppHealth(ok, subscribers, None if failure is None else f"{type(failure).__name__}: {failure}")
+
+
+def host_and_port(text: str, default: int, advice: str) -> tuple[str, int]:
+    """One host of a URL, as it stands there (an IPv6 address in its brackets), and its port. `advice` says what a URL
+    looks like."""
+    match = _HOST.fullmatch(text)
+    # The text itself may be a piece of a password.
+    if match is None:
+        raise ValueError(f"url: malformed host or port; {advice}, IPv6 addresses stand in brackets")
+    port = int(match[2] or default)
+    if not 0 < port < 65_536:
+        raise ValueError("url: a port is a number from 1 to 65535")
+    return match[1], port

@@ -1,0 +1,45 @@
+"""The releases, unpacked. Each archive has the packages, examples and pages of its commit:
+
+git archive COMMIT streamfw* examples README.md ':(glob)docs/*.md' ':!examples/webhooks/data' | xz -9
+"""
+
+import lzma
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+HERE = Path(__file__).parent
+ROOT = HERE.parents[1]
+
+
+class Release:
+    def __init__(self, name, folder):
+        self.name, self.folder, self.packages = name, folder, folder / "packages"
+        subprocess.run(
+            ["tar", "-x"], cwd=folder, input=lzma.decompress((HERE / f"{name}.tar.xz").read_bytes()), check=True
+        )
+        self.packages.mkdir()
+        for package in folder.glob("streamfw*"):
+            package.rename(self.packages / package.name)
+        shutil.copytree(ROOT / "examples/webhooks/data", folder / "examples/webhooks/data")
+
+    def then(self, *arguments):
+        """Run Python with the streamfw of this release, and return its output."""
+        return self.now(*arguments, PYTHONPATH=str(self.packages))
+
+    def now(self, *arguments, cwd=None, stdin="", **variables):
+        """The same with today's streamfw."""
+        env = os.environ | variables
+        command = [sys.executable, *arguments]
+        done = subprocess.run(command, cwd=cwd or self.folder, env=env, input=stdin, capture_output=True, text=True)
+        assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]
+        return done.stdout
+
+
+@pytest.fixture(scope="session", params=["b6f9a05", "495befe"])
+def release(request, tmp_path_factory):
+    return Release(request.param, tmp_path_factory.mktemp(request.param))

@@ -1,0 +1,94 @@
+"""Programs that a release runs to store data, and today's code to open it: ``storing.py NAME store|open URL..``."""
+
+import asyncio
+import json
+import sys
+
+import asyncpg
+
+from streamfw import App, DeadLetter, Message, subscriber
+
+got = []
+
+
+async def until(condition):
+    async with asyncio.timeout(90):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.02)
+
+
+async def queues(store, url, name):
+    """1 is done, 2 is a dead letter, 3 and 4 wait."""
+
+    @subscriber(name, attempts=3)
+    async def handle(number: int, message: Message):
+        got.append([number, message.message_id, message.key, message.headers.get("tenant")])
+        return DeadLetter("no") if store and number == 2 else None
+
+    async def publish(app, *numbers):
+        for number in numbers:
+            await app.publish(name, number, message_id=f"m{number}", key="ключ", headers={"tenant": "ä"})
+
+    async with App(handle, name=name, brokers={"default": url}).running() as app:
+        if store:
+            await publish(app, 1, 2)
+        await until(lambda: len(got) >= 2)
+        if not store:
+            async with app.broker().connect() as connection:
+                assert await (await connection.dead_letters(f"{name}.dead")).requeue() == 1
+            await until(lambda: len(got) >= 3)
+    if store:
+        async with App(brokers={"default": url}).running() as app:
+            await publish(app, 3, 4)
+
+
+async def features(store, url, dsn):
+    """An inbox mark, an outbox row, a tracked and a unique message, and a change behind a slot."""
+    from streamfw.change import Change
+    from streamfw.inbox import Inbox
+    from streamfw.outbox import Outbox, Tracked
+    from streamfw_postgres import Queue, Wal
+
+    brokers, tracked = {"default": "memory://", "db": url}, Tracked("db", ["tracked"], again=1)
+
+    @subscriber("once", middleware=[Inbox("db")])
+    @subscriber("events")
+    @subscriber("tracked", middleware=[tracked])
+    @subscriber(Queue("jobs", fair=True), broker="db")
+    async def handle(text: str):
+        got.append(text)
+
+    @subscriber(Wal("item"), broker="db")
+    async def follow(change: Change[dict]):
+        got.append(f"row {change.key['id']}")
+
+    options = {"name": "released", "brokers": brokers, "publish_middleware": [tracked]}
+    worker, web = App(handle, follow, outbox="db", **options), App(outbox=Outbox("db", relay=False), **options)
+    sql = await asyncpg.connect(dsn)
+    if store:
+        await sql.execute("create table item (id int primary key)")
+        async with worker.running():
+            await worker.publish("once", "marked", message_id="m")
+            await sql.execute("insert into item values (1)")
+            await until(lambda: len(got) == 2)
+        async with web.running():
+            await web.publish("tracked", "tracked")
+            await web.publish_unique("jobs", "unique", "u", broker="db", delay=3600)
+            await web.publish("jobs", "fair", broker="db", key="k")
+            async with sql.transaction():
+                await web.publish("events", "outbox", key="k", using=sql)
+        await sql.execute("insert into item values (2)")
+    else:
+        async with worker.running():
+            await worker.publish_unique("jobs", "unique again", "u", broker="db")
+            assert await worker.reschedule("jobs", 0, unique_key="u", broker="db")
+            await worker.publish("once", "marked", message_id="m")
+            await worker.publish("once", "new")
+            await until(lambda: {"new", "tracked", "unique", "fair", "outbox", "row 2"} <= set(got))
+    await sql.close()
+
+
+if __name__ == "__main__":
+    program, phase, *arguments = sys.argv[1:]
+    asyncio.run({"queues": queues, "features": features}[program](phase == "store", *arguments))
+    print(json.dumps(sorted(got)))

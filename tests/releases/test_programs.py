@@ -1,0 +1,72 @@
+"""Programs of the releases run on today's code."""
+
+import json
+
+import pytest
+
+from tests.newcomer.blocks import Page
+
+from .conftest import HERE
+from .surface import breaks
+
+pytestmark = pytest.mark.timeout(300)
+
+# Their signatures do not show the old arguments. `test_old_names` calls them in the old way.
+ADAPTED = (":Publisher.bind:", ":health_of:", "streamfw_kafka:Topic:")
+# Steps of building an app or a broker, which no page of b6f9a05 named. The names exist, with other arguments.
+INTERNAL = ("streamfw.handler:compile_call:", "streamfw.injection:Injected:", "streamfw.urls:OptionReader:")
+
+COMMANDS = """
+import typer
+from streamfw.cli.program import program
+
+def walk(command, path):
+    for parameter in command.params:
+        for option in parameter.opts:
+            print(path, option if option.startswith("-") else "ARGUMENT")
+    for name, inner in getattr(command, "commands", {}).items():
+        walk(inner, f"{path} {name}")
+
+walk(typer.main.get_command(program), "streamfw")
+"""
+
+
+def test_names_and_signatures(release):
+    old = release.then(HERE / "surface.py")
+    new = release.now(HERE / "surface.py", "-", stdin=old)
+    assert len(json.loads(old)) > 1000
+    known = ADAPTED + INTERNAL if release.name == "b6f9a05" else ()
+    assert [one for one in breaks(json.loads(old), json.loads(new)) if not any(part in one for part in known)] == []
+
+
+def test_a_break_is_found():
+    a, b = (["a", "POSITIONAL_OR_KEYWORD", True], ["b", "POSITIONAL_OR_KEYWORD", False])
+    found = breaks({"f": [a], "g": None, "h": [a]}, {"f": [b, a], "h": []})
+    assert list(found) == ["f: a has moved", "f: b is required", "g is gone", "h: a is gone"]
+
+
+def test_commands_and_flags(release):
+    old, new = (set(run("-c", COMMANDS).splitlines()) for run in (release.then, release.now))
+    assert "streamfw dlq purge --all" in old
+    assert old - new == set()
+
+
+def test_the_demo(release):
+    assert json.loads(release.now("-m", "examples.webhooks", "--rounds", "1", "--json"))["differences"] == []
+
+
+def test_the_pages(release, tmp_path):
+    (tmp_path / "test_pages.py").write_text(f"""
+import pathlib, pytest
+from tests.newcomer.test_docs import empty_directory, test_the_blocks_of_a_page_run as _run
+
+@pytest.mark.parametrize("page", sorted(pathlib.Path({str(release.folder)!r}).glob("docs/*.md")), ids=str)
+async def test_page(page, empty_directory):
+    await _run(page, empty_directory)
+""")
+    assert " passed" in release.now("-m", "pytest", "-q", "--tb=short", "-o", "asyncio_mode=auto", cwd=tmp_path)
+
+
+def test_the_broker_of_the_guide(release, tmp_path):
+    Page(release.folder / "docs/writing-a-broker.md").write(tmp_path)
+    assert " passed" in release.now("-m", "pytest", "-q", "--tb=short", "-o", "asyncio_mode=auto", cwd=tmp_path)
