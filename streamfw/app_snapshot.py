@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 import math
+from collections.abc import Callable, Mapping
 
 import msgspec
 
@@ -32,10 +34,25 @@ def snapshot_of(name: str, built: Built | None, run: AppRun | None) -> AppSnapsh
     )
 
 
+def _health(ask: Callable[[], Health]) -> Health:
+    try:
+        return ask()
+    except Exception as error:  # one part must not take the report of the others with it
+        return Health(False, f"health() raised {type(error).__name__}: {error}")
+
+
+def _gauges(ask: Callable[[], Mapping[str, float]]) -> dict[str, float]:
+    try:
+        return dict(ask())
+    except Exception:
+        logging.getLogger("streamfw").debug("gauges() raised", exc_info=True)
+        return {"gauges_failed": 1}
+
+
 def _component(one: Component, run: AppRun | None) -> ComponentSnapshot:
     if run is None or not run.components.is_running(one):
         return ComponentSnapshot(name=one.describe(), running=False, health=Health(False, "not running"))
-    return ComponentSnapshot(name=one.describe(), running=True, health=one.health(), gauges=dict(one.gauges()))
+    return ComponentSnapshot(name=one.describe(), running=True, health=_health(one.health), gauges=_gauges(one.gauges))
 
 
 def _subscriber(one: BuiltSubscriber, built: Built, run: AppRun | None) -> SubscriberSnapshot:
@@ -60,7 +77,7 @@ def _subscriber(one: BuiltSubscriber, built: Built, run: AppRun | None) -> Subsc
     return msgspec.structs.replace(
         still,
         running=True,
-        health=pump.health(),
+        health=_health(pump.health),
         counters={
             **msgspec.structs.asdict(counters),
             "timeouts": pump.worker_pool.timeouts,
@@ -72,7 +89,7 @@ def _subscriber(one: BuiltSubscriber, built: Built, run: AppRun | None) -> Subsc
             "workers": pump.worker_pool.workers,
             "busy": sum(slot.busy for slot in slots),
         },
-        source=dict(pump.source.gauges()),
+        source=_gauges(pump.source.gauges),
         handlers=tuple(_handlers(pump)),
     )
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-import threading
 from collections.abc import Iterable, Mapping
+from concurrent.futures import Future
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -60,12 +60,13 @@ def require_packages() -> None:
 def report_of(app: ServedApp, loop: asyncio.AbstractEventLoop) -> Report:
     """Return the report of this process. Call it in another thread than the app's, so that it also works while a
     handler blocks the event loop."""
-    responds = threading.Event()
+    health: Future[AppHealth] = Future()
     try:
-        loop.call_soon_threadsafe(responds.set)
-    except RuntimeError:  # the loop is closed, because the process ends
-        pass
-    return Report(os.getpid(), responds.wait(BLOCKED), app.health(), _families(app))
+        loop.call_soon_threadsafe(lambda: health.set_result(app.health()))  # there, no part changes meanwhile
+        health.result(BLOCKED)
+    except (RuntimeError, TimeoutError):  # the loop is closed, because the process ends, or it is blocked
+        return Report(os.getpid(), False, app.health(), _families(app))
+    return Report(os.getpid(), True, health.result(), _families(app))
 
 
 def _families(app: ServedApp) -> list[Family]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import re
@@ -15,7 +16,11 @@ from typing import Any
 
 import pytest
 
+from streamfw import App
+from streamfw.broker import Health
+from streamfw.component import Component
 from streamfw.errors import ConfigError
+from streamfw.http.reports import report_of
 from streamfw.http.server import address_of
 from tests.helpers import eventually_blocking
 from tests.unit.cli_rig import Running, Start, starting
@@ -138,3 +143,18 @@ def test_addresses() -> None:
     for wrong in ("localhost", "localhost:", ":x", "127.0.0.1:70000"):
         with pytest.raises(ConfigError, match="an address and a port are needed"):
             address_of(wrong)
+
+
+async def test_parts_that_need_the_loop_or_raise_do_not_break_the_report():
+    class Timed(Component):
+        def health(self):
+            return Health(asyncio.get_running_loop().time() > 0)
+
+    class Broken(Component):
+        health = gauges = lambda self: 1 / 0
+
+    async with App(broker="memory://", components=[Timed(), Broken()]).running() as app:
+        report = await asyncio.to_thread(report_of, app, asyncio.get_running_loop())
+    assert report.health.components["Timed"].ok
+    assert "ZeroDivisionError" in report.health.components["Broken"].detail
+    assert report.metrics
