@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import sys
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
@@ -26,6 +27,8 @@ __all__ = [
     "on_broker",
     "place_of",
     "places_of",
+    "places_of_kind",
+    "places_to_change",
     "require_queue",
 ]
 
@@ -73,13 +76,40 @@ def places_of(url: str | None, app: str | None) -> list[Place]:
     ]
 
 
-def place_of(name: str, url: str | None, app: str | None) -> Place:
-    """Return the broker that `name` belongs to: one that a subscriber of `app` reads it from, or the default."""
+def places_to_change(url: str | None, app: str | None) -> list[Place]:
+    """Like `places_of`, but with `url` only that broker, so that a command changes no other one."""
     places = places_of(url, app)
-    for place in places:
-        if any(name in (one.name, one.dead_letter) for one in place.subscriptions):
-            return place
+    if url is None:
+        return places
+    named = _default(places)
+    alike = [one for place in places if type(place.broker) is type(named.broker) for one in place.subscriptions]
+    return [Place(named.broker, named.subscriptions or alike)]
+
+
+def place_of(name: str, url: str | None, app: str | None) -> Place:
+    """Return the broker that `name` belongs to: the one at `url`, one that a subscriber of `app` reads it from, or the
+    default."""
+    places = places_to_change(url, app)
+    return _one_of(_reading(name, places) or [_default(places)])
+
+
+def _reading(name: str | None, places: Sequence[Place]) -> list[Place]:
+    return [
+        place for place in places if name and any(name in (one.name, one.dead_letter) for one in place.subscriptions)
+    ]
+
+
+def _default(places: Sequence[Place]) -> Place:
     return next((place for place in places if place.broker_name == "default"), places[0])
+
+
+def _one_of(places: Sequence[Place]) -> Place:
+    """Return the first one, and say so if there was a choice."""
+    first, *others = places
+    if others:
+        names = ", ".join(repr(one.broker_name) for one in others)
+        print(f"This is broker {first.broker_name!r}. For {names}, give --broker URL.", file=sys.stderr)
+    return first
 
 
 def on_broker(broker: Broker, do: Callable[[Connection], Awaitable[T]]) -> T:
@@ -104,13 +134,20 @@ async def require_queue(connection: Connection, name: str, subscriptions: Sequen
         raise CommandError(f"there is no queue {name!r}{near(name, sorted(names))}")
 
 
-def broker_of_kind(url: str | None, kind: str, example: str, app: str | None = None) -> tuple[Any, Broker]:
-    """Return the command's broker, which must belong to ``streamfw_<kind>``, and that package, which may not be
-    installed.
+def broker_of_kind(
+    url: str | None, kind: str, example: str, app: str | None = None, name: str | None = None
+) -> tuple[Any, Broker]:
+    """Like `places_of_kind`, for a command that works on one broker: that from which `name` is read, or the first."""
+    package, places = places_of_kind(url, kind, example, app)
+    return package, _one_of(_reading(name, places) or places).broker
+
+
+def places_of_kind(url: str | None, kind: str, example: str, app: str | None) -> tuple[Any, list[Place]]:
+    """Return the package ``streamfw_<kind>``, which may not be installed, and the command's brokers that belong to it.
 
     `kind` is the beginning of its class name (``Kafka``). `example` is one of its URLs, for the error.
     """
-    brokers = [place.broker for place in places_of(url, app)]
+    places = places_to_change(url, app)
     package_name = f"streamfw_{kind.lower()}"
     try:
         package: Any = importlib.import_module(package_name)
@@ -118,10 +155,9 @@ def broker_of_kind(url: str | None, kind: str, example: str, app: str | None = N
         raise CommandError(
             f"this needs {error.name}; install it with: pip install 'streamfw[{kind.lower()}]'"
         ) from error
-    for broker in brokers:
-        if isinstance(broker, getattr(package, f"{kind}Broker")):
-            return package, broker
-    raise CommandError(f"{brokers[0].describe()} is not {kind}: name one with --broker {example}")
+    if found := [place for place in places if isinstance(place.broker, getattr(package, f"{kind}Broker"))]:
+        return package, found
+    raise CommandError(f"{places[0].broker.describe()} is not {kind}: name one with --broker {example}")
 
 
 def not_memory(broker: Broker, doing: str) -> Broker:

@@ -148,15 +148,15 @@ def show(
     app: AppOption = None,
     ids: Ids = None,
     group: Group = None,
-    limit: Limit = 1,
+    limit: Annotated[int | None, typer.Option(min=1, help="How many (default: 1, or all of --id).")] = None,
     json: AsJson = False,
 ) -> None:
     """Show complete dead letters with headers and body: the oldest, or those of --id."""
     where = _Where(name, broker, app, group)
-    letters = where.do(lambda found: _by_id(found, ids) if ids else found.list(limit))
+    letters = where.do(lambda found: _by_id(found, ids) if ids else found.list(limit or 1))
     if json:
-        say_json(as_records(letters))
-    for letter in () if json else letters:
+        say_json(as_records(letters[:limit]))
+    for letter in () if json else letters[:limit]:
         _show(letter)
     if not letters and not ids and not json:
         say(_nothing(name, group))
@@ -204,18 +204,37 @@ def purge(
     all_: All = False,
     group: Group = None,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Also discard messages that are no dead letters.")] = False,
 ) -> None:
-    """Discard dead letters for good."""
+    """Discard dead letters for good. Other messages at this name stay."""
     chosen = _chosen(ids, all_, "purge")
     where = _Where(name, broker, app, group)
-    seen = where.do(lambda found: _seen(found, chosen))
-    if chosen is None:
+    if chosen is None and not yes:
+        whose = "" if group is None else f" of group {group}"
+        target = place_of(name, broker, app).broker.describe()
+        typer.confirm(
+            f"On {target}: Discard every {'message' if force else 'dead letter'}{whose} in {name}?", abort=True
+        )
+
+    async def discard(found: DeadLetters) -> None:
+        if force:
+            _tell(await found.purge(chosen), "discarded", name, chosen, ())
+            return
+        seen = [one for one in await all_of(found, lambda some: False) if chosen is None or one.message_id in chosen]
         _only_dead_letters(name, seen, "discarded")
-        if not yes:
-            whose = "" if group is None else f" of group {group}"
-            typer.confirm(f"Discard every dead letter{whose} in {name}?", abort=True)
-    done = where.do(lambda found: found.purge(chosen))
-    _tell(done, "discarded", name, chosen, seen)
+        alive = {one.message_id for one in seen if _is_alive(one)}
+        if not alive:
+            _tell(await found.purge(chosen) if seen else 0, "discarded", name, chosen, seen)
+            return
+        dead = sorted({one.message_id for one in seen} - alive)  # brokers purge by id
+        done = await found.purge(dead) if dead else 0
+        say(f"{done} discarded.")
+        text = f"{len(seen) - done} left in {name}: no dead letters, or they share such an id; --force discards them"
+        if chosen is not None:
+            raise CommandError(text)
+        say(text, "yellow")
+
+    where.do(discard)
 
 
 def _chosen(ids: Sequence[str] | None, all_: bool, verb: str) -> list[str] | None:

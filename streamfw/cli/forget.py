@@ -11,7 +11,7 @@ from streamfw.broker import Connection, QueueStatus
 from streamfw.errors import Unsupported
 from streamfw.printable import one_line
 
-from .brokers import Place, not_memory, on_broker, place_of, places_of
+from .brokers import Place, not_memory, on_broker, place_of, places_to_change
 from .output import AppOption, BrokerUrl, CommandError, age, counted, reporting, say
 from .peek import group_at
 
@@ -40,7 +40,7 @@ def forget(
     if (name is None) == (unread is None):
         raise CommandError("a NAME or --unread DAYS is needed")
     if name is None:
-        _forget_unread(broker, app, (unread or 0.0) * 86400, yes)
+        _forget_unread(broker, app, group, (unread or 0.0) * 86400, yes)
         return
     place = place_of(name, broker, app)
     not_memory(place.broker, f"{name!r} is empty on")
@@ -67,13 +67,13 @@ def forget(
     say(f"Forgotten; {counted(gone, 'message')} discarded.")
 
 
-def _forget_unread(url: str | None, app: str | None, seconds: float, yes: bool) -> None:
+def _forget_unread(url: str | None, app: str | None, group: str | None, seconds: float, yes: bool) -> None:
     """Forget all groups that nobody has read for so long."""
-    for place in places_of(url, app):
+    for place in places_to_change(url, app):
         broker = not_memory(place.broker, "nothing waits on")
 
         async def look(connection: Connection, place: Place = place) -> list[QueueStatus]:
-            found = await connection.queues(place.subscriptions)
+            found = [one for one in await connection.queues(place.subscriptions) if group in (None, one.group)]
             return [one for one in found if one.group and one.unread is not None and one.unread >= seconds]
 
         found = on_broker(broker, look)

@@ -42,9 +42,9 @@ commands = Program(help="Look at consumer groups of the Kafka broker, move or fo
 Groups = Annotated[list[str] | None, typer.Option("--group", metavar="GROUP", help="This group; may be repeated.")]
 
 
-def _with_kafka(url: str | None, app: str | None, do: Callable[[Any], Awaitable[T]]) -> T:
+def _with_kafka(url: str | None, app: str | None, do: Callable[[Any], Awaitable[T]], topic: str | None = None) -> T:
     """Call `do` with a connection to the Kafka broker."""
-    _, broker = broker_of_kind(url, "Kafka", "kafka://..", app)
+    _, broker = broker_of_kind(url, "Kafka", "kafka://..", app, topic)
     return on_broker(broker, do)
 
 
@@ -148,7 +148,7 @@ def seek(
 ) -> None:
     """Let a group that does not run continue at another position of a topic."""
     position = _position(to)
-    moved = _with_kafka(broker, app, lambda connection: connection.seek_group(group, topic, position, new=new))
+    moved = _with_kafka(broker, app, lambda connection: connection.seek_group(group, topic, position, new=new), topic)
     if json:
         say_json(moved)
         return
@@ -208,7 +208,7 @@ def forget(
 ) -> None:
     """Forget a group that is not used any more, or a topic that it no longer reads, with its positions and waiting
     retries. The group loses its unread messages."""
-    (found,), near = _with_kafka(broker, app, lambda connection: _look(connection, [group]))
+    (found,), near = _with_kafka(broker, app, lambda connection: _look(connection, [group]), topic)
     if near:
         raise CommandError(f"no such group: {group!r}{near[group]}")
     _show_forgotten(found, topic)
@@ -219,7 +219,7 @@ def forget(
         done: int = await (connection.forget_group(group) if topic is None else connection.withdraw(topic, group))
         return done
 
-    left = _with_kafka(broker, app, doing)
+    left = _with_kafka(broker, app, doing, topic)
     say(f"Forgotten; it had not done {counted(left, 'message')}.")
 
 

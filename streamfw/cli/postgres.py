@@ -16,7 +16,7 @@ from streamfw.broker import Broker
 from streamfw.printable import one_line
 
 from . import postgres_log
-from .brokers import Place, broker_of_kind, on_broker, require_queue
+from .brokers import Place, broker_of_kind, on_broker, places_of_kind, require_queue
 from .output import (
     AppOption,
     AsJson,
@@ -52,8 +52,14 @@ def migrate(
     plan: Annotated[bool, typer.Option("--plan", help="Print the SQL that would run, and change nothing.")] = False,
 ) -> None:
     """Update the database schema. Services may keep running, and several processes may do this at the same time."""
-    package, target = broker_of_kind(broker, "Postgres", "postgres://..", app)
-    steps: list[str] = asyncio.run(package.migrate(target, plan=plan))
+    package, places = places_of_kind(broker, "Postgres", "postgres://..", app)
+    for place in places:
+        if len(places) > 1:
+            print(one_line(f"-- broker {place.broker_name}: {place.broker.describe()}"))
+        _show_steps(asyncio.run(package.migrate(place.broker, plan=plan)), plan)
+
+
+def _show_steps(steps: Sequence[str], plan: bool) -> None:
     if plan:
         print("\n\n".join(steps) if steps else "-- up to date: nothing to do")
     elif steps:
@@ -92,7 +98,7 @@ def history(
     json: AsJson = False,
 ) -> None:
     """Show finished messages of a queue that remembers them: Queue(.., history=timedelta(days=7))."""
-    _, target = broker_of_kind(broker, "Postgres", "postgres://..", app)
+    _, target = broker_of_kind(broker, "Postgres", "postgres://..", app, name)
 
     async def read() -> Any:
         async with target.connect() as connection:
@@ -136,7 +142,7 @@ def resume(name: QueueName, broker: BrokerUrl = None, app: AppOption = None, gro
 
 
 def _pause(name: str, url: str | None, app: str | None, group: str | None, *, paused: bool) -> None:
-    _, target = broker_of_kind(url, "Postgres", "postgres://..", app)
+    _, target = broker_of_kind(url, "Postgres", "postgres://..", app, name)
 
     async def change(connection: Any) -> Sequence[str]:
         if group is not None:
@@ -166,7 +172,7 @@ def explain(
 
     The statements are executed and undone. --json has their plans.
     """
-    _, target = broker_of_kind(broker, "Postgres", "postgres://..", app)
+    _, target = broker_of_kind(broker, "Postgres", "postgres://..", app, name)
 
     async def ask(connection: Any) -> Any:
         return await connection.explain(name, (await group_at(connection, Place(target), name, group)).group)

@@ -27,7 +27,10 @@ def inbox(
     _, target = broker_of_kind(broker, "Postgres", "postgres://..", app)
     if prune is not None:
         removed = on_broker(target, methodcaller("prune_inbox", timedelta(days=prune).total_seconds()))
-        say(f"Marks removed: {number(removed)}.")
+        if json:
+            say_json({"removed": removed})
+        else:
+            say(f"Marks removed: {number(removed)}.")
         return
     found = on_broker(target, methodcaller("inbox"))
     if json:

@@ -1,4 +1,4 @@
-"""Typer programs whose help shows no type beside flags."""
+"""Typer programs whose help shows no type beside flags, and whose commands get the options of their group."""
 
 from __future__ import annotations
 
@@ -23,6 +23,17 @@ def _without_flag_types(parameters: list[Any]) -> list[Any]:
 class _Command(TyperCommand):
     def get_params(self, ctx: Any) -> list[Any]:
         return _without_flag_types(super().get_params(ctx))
+
+    def invoke(self, ctx: Any) -> Any:
+        for name, value in ctx.parent.params.items() if ctx.parent else ():
+            if value is None or value is False:
+                continue
+            if name not in ctx.params:
+                ctx.fail(f"{ctx.info_name} has no option --{name}; leave it out")
+            if ctx.params[name] not in (None, False, value):
+                ctx.fail(f"--{name} is given twice, with different values; give it once")
+            ctx.params[name] = value
+        return super().invoke(ctx)
 
 
 class _Group(TyperGroup):

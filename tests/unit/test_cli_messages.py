@@ -345,3 +345,14 @@ def test_letters_of_several_groups_are_told(run: Run, url: str) -> None:
     of_groups(url)
     said = "2 discarded, of 2 groups: bank, shop.\n"
     assert run("dlq", "purge", "orders.dead", "--broker", url, "--id", "1") == (0, said, "")
+
+
+def test_purge_leaves_what_is_no_dead_letter(run, url):
+    put(url, *map(letter, range(150)), Outgoing(name="orders.dead", body=b"", message_id="alive"))
+    put(url, Outgoing(name="orders", body=b"", message_id="alive"))
+    for name in ("orders", "orders.dead"):
+        assert run("dlq", "purge", name, "--broker", url, "--id", "alive")[0] == 1
+    code, out, _ = run("dlq", "purge", "orders.dead", "--broker", url, "--all", "--yes")
+    assert code == 0 and "150 discarded" in out and "--force" in out
+    assert [one.message_id for name in ("orders", "orders.dead") for one in kept(url, name)] == ["alive", "alive"]
+    assert run("dlq", "purge", "orders.dead", "--broker", url, "--all", "--yes", "--force") == (0, "1 discarded.\n", "")
