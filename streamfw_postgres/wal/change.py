@@ -27,6 +27,8 @@ class LogSource(msgspec.Struct, frozen=True, kw_only=True, repr_omit_defaults=Tr
     publication: str | None = None
     failover: bool = False
     max_retained: int = 10 * 1024**3
+    skip_other_tables: bool = False
+    max_stall: float = 300.0
 
     @property
     def name(self) -> str:
@@ -53,6 +55,8 @@ class LogSource(msgspec.Struct, frozen=True, kw_only=True, repr_omit_defaults=Tr
                 found.append(
                     f"{kind}({option}={value!r}): up to 63 lower case letters, digits and underscores are needed"
                 )
+        if not isinstance(self.max_stall, int | float) or not self.max_stall > 0:
+            found.append(f"{type(self).__name__}(max_stall={self.max_stall!r}): seconds above 0 are needed")
         return found
 
     def slot_of(self, group: str, shard: int = 0) -> str:
@@ -89,6 +93,11 @@ class Wal(LogSource, frozen=True, repr_omit_defaults=True):
     - `shards`: divide the rows by their primary key, so that several processes can read at the same time (default: 1,
       one process reads). Each shard has a slot, and the server reads its log once per slot. Needs Postgres 15.
       Truncations are not delivered then, because they belong to no shard.
+    - `reselect`: read large values that an update has left unchanged from the table (default: no). They may be newer
+      than the change.
+    - `skip_other_tables`: skip the changes of published tables without a subscriber on this slot (default: no).
+    - `max_stall`: seconds that the oldest change may stay unsettled until the app is unhealthy, and a tenth of that
+      while it is retried (default: 300).
 
     `streamfw postgres wal` creates the slot and the publication, and shows their SQL.
     """
@@ -97,6 +106,7 @@ class Wal(LogSource, frozen=True, repr_omit_defaults=True):
     operations: tuple[Operation, ...] = OPERATIONS
     snapshot: bool = False
     shards: int = 1
+    reselect: bool = False
 
     @property
     def name(self) -> str:
