@@ -25,7 +25,7 @@ from . import pydantic_bodies
 from .errors import DecodeError
 from .message import Tombstone
 
-__all__ = ["Codec", "JsonCodec", "MsgpackCodec", "RawCodec", "undecoded"]
+__all__ = ["Codec", "JsonCodec", "KeyedDecoder", "MsgpackCodec", "RawCodec", "undecoded"]
 
 
 @runtime_checkable
@@ -42,6 +42,18 @@ class Codec(Protocol):
 
     def encode(self, value: Any) -> bytes:
         """Return the body for `value`. Raises `TypeError` or `ValueError` if it cannot be encoded."""
+
+
+class KeyedDecoder:
+    """A decoder that also gets the key of the message. A codec may return one from `Codec.decoder`."""
+
+    __slots__ = ("_decode",)
+
+    def __init__(self, decode: Callable[[bytes, str | None], Any]) -> None:
+        self._decode = decode
+
+    def __call__(self, body: bytes, key: str | None = None) -> Any:
+        return self._decode(body, key)
 
 
 def undecoded(error: Exception, body: Any) -> DecodeError:
