@@ -1,10 +1,11 @@
+# In the root of a clone: docker build -f examples/deploy/Dockerfile .
 FROM python:3.13-slim
 
 WORKDIR /app
 RUN useradd --no-create-home app
 # The clients of all brokers; keep the one that you need.
-RUN pip install --no-cache-dir 'streamfw[postgres,kafka,rabbit,cli,http]'
-COPY shop.py .
+RUN --mount=target=/streamfw pip install --no-cache-dir '/streamfw[postgres,kafka,rabbit,cli,http]'
+COPY examples/deploy/shop.py .
 
 USER app
 ENV PYTHONUNBUFFERED=1

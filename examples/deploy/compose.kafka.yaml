@@ -1,7 +1,7 @@
 # docker compose -f compose.kafka.yaml up
 services:
   shop:
-    build: .
+    build: {context: ../.., dockerfile: examples/deploy/Dockerfile}
     environment:
       STREAMFW_BROKERS__DEFAULT__URL: kafka://kafka:9092
       STREAMFW_BROKERS__DEFAULT__CREATE_TOPICS: "true"

@@ -1,7 +1,7 @@
 # docker compose -f compose.postgres.yaml up
 services:
   shop:
-    build: .
+    build: {context: ../.., dockerfile: examples/deploy/Dockerfile}
     environment:
       STREAMFW_BROKERS__DEFAULT__URL: postgres://shop:secret@postgres/shop
       STREAMFW_BROKERS__DEFAULT__AUTO_MIGRATE: "true"

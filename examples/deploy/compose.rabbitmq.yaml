@@ -1,7 +1,7 @@
 # docker compose -f compose.rabbitmq.yaml up
 services:
   shop:
-    build: .
+    build: {context: ../.., dockerfile: examples/deploy/Dockerfile}
     environment:
       STREAMFW_BROKERS__DEFAULT__URL: amqp://shop:secret@rabbitmq/
     depends_on:

@@ -1,6 +1,6 @@
 """The web application.
 
-pip install 'streamfw[postgres,embedded,cli]' fastapi uvicorn
+pip install '../..[postgres,embedded,cli]' fastapi uvicorn
 export STREAMFW_BROKERS__DEFAULT__URL=postgres+embedded://./data
 uvicorn web:web
 curl -X POST localhost:8000/orders -H 'content-type: application/json' -d '{"id": 1, "customer": "ada", "item": "tea"}'

@@ -1,6 +1,6 @@
 """Copies a Kafka topic into a Postgres table, in batches.
 
-pip install 'streamfw[kafka,cli]' asyncpg
+pip install '../..[kafka,cli]' asyncpg
 export STREAMFW_BROKERS__DEFAULT__URL=kafka://localhost:9092 DATABASE_URL=postgres://localhost/shop
 streamfw run copying:app --workers 2
 

@@ -1,6 +1,6 @@
 """A scraper of one site. Its handlers are ordinary functions that block.
 
-pip install 'streamfw[postgres,embedded,cli]'
+pip install '../..[postgres,embedded,cli]'
 export STREAMFW_BROKERS__DEFAULT__URL=postgres+embedded://./data
 streamfw run scraper:app &
 streamfw publish pages '"https://example.org/"'

@@ -105,7 +105,7 @@ class Walk:
         shell = command
         if self.install is not None:
             shell = command.replace("python3", self.install, 1) if command.startswith("python3") else command
-            shell = shell.replace("'streamfw[", f"'{ROOT}[")
+            shell = shell.replace("'/path/to/streamfw[", f"'{ROOT}[")
         done = subprocess.run(
             ["bash", "-c", self._activate() + shell],
             cwd=self.folder,
