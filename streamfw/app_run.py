@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import Any, TypeVar
@@ -20,6 +20,7 @@ from streamfw.build.built import Built, BuiltSubscriber, subscriptions_at
 from streamfw.config.settings import Settings
 from streamfw.publishing.replies import ReplyInbox
 from streamfw.runtime.components import RunningComponents
+from streamfw.runtime.late_brokers import LateBrokers
 from streamfw.runtime.offload import dispatch as blocking
 from streamfw.runtime.plan import Counters
 from streamfw.runtime.pump import Pump
@@ -60,6 +61,7 @@ class AppRun:
         self._app = app
         self.components = RunningComponents(built.components, self.failed)
         self.connections: dict[str, Connection] = {}
+        self._late = LateBrokers(self.connections, self._join, self.failed)
         self.inboxes: dict[str, ReplyInbox] = {}
         self.pumps: list[Pump] = []
         self._pausing: dict[Pump, asyncio.Task[None]] = {}
@@ -72,9 +74,11 @@ class AppRun:
         self._patience: float | None = None  # deadline for reaching the servers at start, by the loop's clock
 
     def connection(self, name: str) -> Connection:
-        """Return an open connection. Raises `NotRunning`, or `ConfigError` for an unknown name."""
+        """Return an open connection. Raises `NotRunning`, `ConfigError` for an unknown name, or `BrokerUnavailable`
+        for a broker that has been away since the start."""
         connection = self.connections.get(name)
         if connection is None:
+            self._late.raise_if_away(name)
             if self.started:
                 raise ConfigError(f"brokers.{name}", f"there is no broker {name!r}{near(name, self.connections)}")
             raise NotRunning(f"broker {name!r} is not connected: publish inside app.running(), or in a handler")
@@ -149,6 +153,13 @@ class AppRun:
             async with AsyncExitStack() as stack:
                 for name, broker in self._built.brokers.items():
                     what = f"broker {name!r} ({broker.describe()})"
+                    if (path := self._built.publish_paths[name]).may_be_away:
+                        connect = partial(
+                            self._connect, await stack.enter_async_context(AsyncExitStack()), name, broker
+                        )
+                        stack.push_async_callback(self._late.stop)
+                        await self._late.connect(name, what, connect, path.reachability, self._patience)
+                        continue
                     self.connections[name] = await self._patiently(what, partial(self._connect, stack, name, broker))
                 stack.push_async_callback(self.components.close)
                 for component in self._built.components:
@@ -233,13 +244,14 @@ class AppRun:
     async def _start(self) -> None:
         for one in self._built.subscribers:
             one.pump, one.earlier = Pump(one.make_plan(one.source), self.failed), Counters()
-        for name, connection in self.connections.items():
-            expected = subscriptions_at(name, self._built.subscribers)
-            warnings = await self._patiently(f"broker {name!r}", partial(connection.expect, expected))
-            for warning in warnings:
-                logger.warning("broker %r: %s", name, warning)
-        await self._open_all()
-        self.pumps = [one.pump for one in self._built.subscribers if not one.paused]
+        connected = list(self.connections)
+        for name in connected:
+            await self._expect(name)
+        present = [one for one in self._built.subscribers if one.broker in connected]
+        await self._open_all(present, self._open)
+        self.pumps = [one.pump for one in present if not one.paused]
+        self._patience = None
+        self._late.started(connected)
         for pump in self.pumps:
             pump.start()
         self.components.start()
@@ -249,18 +261,38 @@ class AppRun:
         subscribers = f"{count} subscriber{'' if count == 1 else 's'}"
         logger.info("%s runs with %s", self._settings.name, subscribers, extra=facts)
 
-    async def _open_all(self) -> None:
+    async def _expect(self, name: str) -> None:
+        expecting = partial(self.connections[name].expect, subscriptions_at(name, self._built.subscribers))
+        for warning in await self._patiently(f"broker {name!r}", expecting):
+            logger.warning("broker %r: %s", name, warning)
+
+    async def _join(self, name: str) -> None:
+        """Start the subscribers of a broker that was away at the start."""
+        await self._expect(name)
+        waiting = [one for one in self._built.subscribers if one.broker == name and one.pump not in self.pumps]
+        await self._open_all(waiting, self._open_late)
+
+    async def _open(self, one: BuiltSubscriber) -> None:
+        await self._patiently(one.declaration.where, partial(one.pump.open, self.connection(one.broker)))
+        self.pumps.append(one.pump)
+
+    async def _open_late(self, one: BuiltSubscriber) -> None:
+        pump = one.pump
+        await self._patiently(one.declaration.where, partial(pump.open, self.connection(one.broker)))
+        if one.paused or one.pump is not pump:  # paused meanwhile
+            await pump.source.close()
+        else:
+            self.pumps.append(pump)
+            pump.start()
+
+    async def _open_all(
+        self, subscribers: list[BuiltSubscriber], open_one: Callable[[BuiltSubscriber], Coroutine[None, None, None]]
+    ) -> None:
         """Open all sources at the same time, because one may wait for others in its consumer group. Raises the first
         error that retrying cannot solve, or the first one. `pumps` are those that must be closed."""
-
-        async def open_one(one: BuiltSubscriber) -> None:
-            opening = partial(one.pump.open, self.connection(one.broker))
-            await self._patiently(one.declaration.where, opening)
-            self.pumps.append(one.pump)
-
         try:
             async with asyncio.TaskGroup() as tasks:
-                for one in self._built.subscribers:
+                for one in subscribers:
                     if not one.paused:
                         tasks.create_task(open_one(one))
         except BaseExceptionGroup as errors:
@@ -294,6 +326,7 @@ class AppRun:
         await to_its_end(self._drain_all(deadline))
 
     async def _drain_all(self, deadline: float) -> None:
+        await self._late.stop()
         ends = [pump.drain(deadline, self._ends_process) for pump in self.pumps]
         ends.append(self.components.drain(deadline))
         failed = await asyncio.gather(*ends, *self._pausing.values(), return_exceptions=True)

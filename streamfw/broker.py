@@ -46,6 +46,7 @@ from streamfw.deprecated.imports import keep_names
 from streamfw.deprecated.members import place_of, released_broker, renamed_method
 
 from .administration import DeadLetters, QueueStatus
+from .brokerkit.addresses import address_of_url
 from .brokerkit.cancellation import to_its_end
 from .delivery import Delivery
 from .errors import BrokerError, PublishError, SettleError, Unsupported, redact
@@ -53,6 +54,7 @@ from .limit import LimitKind, Permits
 from .marks import Marks
 from .message import Headers, Message, Outgoing
 from .outcome import Outcome
+from .relay_registry import RelayRegistry
 from .tracked_messages import TrackedMessages
 
 __all__ = [
@@ -349,6 +351,10 @@ class UnitOfWork(ABC):
         """Return whether it was begun on this connection. Only called if it `publishes`."""
         return False
 
+    async def execute(self, sql: str, values: Sequence[object]) -> None:
+        """Execute a statement of its own store, in turn with the handler's publishes. Raises `BrokerError`."""
+        raise Unsupported(f"{type(self).__name__} executes no statements")
+
     def at_commit(self, effect: Callable[[], None]) -> None:
         """Call `effect` when it is committed. Only for transactions in memory, which have no rows."""
         raise Unsupported(f"{type(self).__name__} keeps no effects")
@@ -540,6 +546,10 @@ class Connection(ABC):
         """Return the marks of handled messages. With `Capabilities.store`."""
         raise Unsupported(f"{type(self).__name__} stores no marks")
 
+    def relays(self) -> RelayRegistry:
+        """Return the registry for one relay of an outbox. With `Broker.registers_relays`."""
+        raise Unsupported(f"{type(self).__name__} registers no relays")
+
     def tracked(self) -> TrackedMessages:
         """Return the messages that no consumer has acknowledged yet. With `Capabilities.store`."""
         raise Unsupported(f"{type(self).__name__} stores no tracked messages")
@@ -591,6 +601,8 @@ class Broker(ABC):
     """
 
     capabilities: Capabilities = Capabilities()
+    registers_relays: ClassVar[bool] = False
+    """True for a store that keeps the outboxes of several apps apart; see `Connection.relays`."""
     reply_patterns: ClassVar[tuple[str, ...]] = (f"{REPLY_PREFIX}*",)
     """The addresses that handlers may reply to, as `fnmatch` patterns. ``replies_to=`` overrides them."""
 
@@ -665,6 +677,10 @@ class Broker(ABC):
         Raises `Unsupported` if this broker cannot publish in it, and `ValueError` if no transaction is open.
         """
         raise Unsupported(f"using=: {self.describe()} cannot publish in a transaction of {type(connection).__name__}")
+
+    def address(self) -> str:
+        """Return its URL in one spelling, without credentials and options. Stored messages name their broker by it."""
+        return address_of_url(self.url)
 
     def describe(self) -> str:
         """Describe the broker: its URL without the password."""

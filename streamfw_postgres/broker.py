@@ -17,6 +17,7 @@ from streamfw_postgres.schema.history import HISTORY
 from streamfw_postgres.schema.inbox import INBOX
 from streamfw_postgres.schema.migrate import migrated, planned
 from streamfw_postgres.schema.queues import QUEUES
+from streamfw_postgres.schema.relays import RELAYS
 from streamfw_postgres.schema.schedules import SCHEDULES
 from streamfw_postgres.schema.table_copies import COPIES
 from streamfw_postgres.schema.tracked import TRACKED
@@ -24,6 +25,7 @@ from streamfw_postgres.schema.unique import UNIQUE
 from streamfw_postgres.sessions.database import Database
 from streamfw_postgres.sessions.settings import Isolation
 
+from .addresses import address_of_dsn
 from .connection import PostgresConnection
 from .limits import connections_needed, pool_mistakes, subscription_mistakes
 from .queue import Form, Queue, form_of
@@ -35,7 +37,7 @@ from .wal.setup import slot_mistakes
 
 __all__ = ["PARTS", "PostgresBroker", "migrate"]
 
-PARTS = (QUEUES, SCHEDULES, UNIQUE, INBOX, TRACKED, HISTORY, COPIES)
+PARTS = (QUEUES, SCHEDULES, UNIQUE, INBOX, TRACKED, HISTORY, COPIES, RELAYS)
 """The features with tables."""
 
 _MAX_BODY = 16 * 1024 * 1024
@@ -68,6 +70,7 @@ class PostgresBroker(Broker):
     Raises `ValueError`, which names the option, for a wrong value.
     """
 
+    registers_relays = True
     capabilities = Capabilities(
         settlement="immediate",
         retry=True,
@@ -186,6 +189,10 @@ class PostgresBroker(Broker):
     @cached_property
     def _statements(self) -> Statements:
         return Statements(self.schema)
+
+    def address(self) -> str:
+        """See `Broker.address`."""
+        return f"{address_of_dsn(self._settings.dsn)}?schema={self.schema}"
 
     def new_connection(self) -> Connection:
         """See `Broker.new_connection`."""

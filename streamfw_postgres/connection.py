@@ -15,9 +15,11 @@ from streamfw.brokerkit.combining import Combined
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable, PublishError
 from streamfw.marks import Marks
 from streamfw.message import REPLY_TO, Outgoing
+from streamfw.relay_registry import RelayRegistry
 from streamfw.tracked_messages import TrackedMessages
 from streamfw_postgres.admin.administration import Administration
 from streamfw_postgres.admin.marks import PostgresMarks
+from streamfw_postgres.admin.relays import PostgresRelayRegistry
 from streamfw_postgres.admin.tracked import PostgresTrackedMessages
 from streamfw_postgres.consume.host import Neighbour
 from streamfw_postgres.consume.lease import LeaseSource
@@ -339,6 +341,11 @@ class PostgresConnection(Administration):
         if self._marks is None:
             self._marks = PostgresMarks(self.dedicated("inbox"), self.settings.schema, partial(self.require, INBOX))
         return self._marks
+
+    def relays(self) -> RelayRegistry:
+        """See `Connection.relays`."""
+        self.check_open()
+        return PostgresRelayRegistry(self)
 
     def tracked(self) -> TrackedMessages:
         """See `Connection.tracked`."""
