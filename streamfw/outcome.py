@@ -15,6 +15,7 @@ import msgspec
 
 from .errors import BrokerError, MessageError, Rejected
 from .message import Message
+from .printable import error_text
 
 __all__ = [
     "ACK",
@@ -251,7 +252,7 @@ def dead_letter(error: BaseException) -> DeadLetter:
     """Return a dead letter for `error` with its type and at most 1 kB of its message. The traceback is left out,
     because it may contain data."""
     try:
-        text = str(error)
+        text = error_text(error)
     except Exception:  # a __str__ may fail
         text = "(its text cannot be had)"
     outcome = DeadLetter(f"{type(error).__name__}: {text}")

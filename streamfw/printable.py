@@ -5,7 +5,7 @@ A newline in a message id could forge a log line, and an escape sequence could c
 
 from __future__ import annotations
 
-__all__ = ["one_line", "printable"]
+__all__ = ["error_text", "one_line", "printable"]
 
 
 def printable(text: str, keep: str = "\n\t") -> str:
@@ -13,6 +13,14 @@ def printable(text: str, keep: str = "\n\t") -> str:
     if text.isprintable():
         return text
     return "".join(char if char.isprintable() or char in keep else repr(char)[1:-1] for char in text)
+
+
+def error_text(error: BaseException) -> str:
+    """Return the text of an error. That of a group also names its first causes."""
+    if not isinstance(error, BaseExceptionGroup):
+        return str(error)
+    causes = "; ".join(f"{type(one).__name__}: {error_text(one)}" for one in error.exceptions[:3])
+    return f"{error}: {causes}"
 
 
 def one_line(text: str) -> str:

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, TextIO, cast
 from streamfw.errors import StreamError, redact
 from streamfw.message import Message, MessageBatch
 from streamfw.outcome import DeadLetter, Drop, Outcome, Retry
-from streamfw.printable import one_line, printable
+from streamfw.printable import error_text, one_line, printable
 
 if TYPE_CHECKING:
     from streamfw.broker import Subscription
@@ -153,7 +153,7 @@ def _bounded(error: BaseException) -> BaseException:
 
 def _brief(error: BaseException) -> str:
     try:
-        text = str(error)
+        text = error_text(error)
     except Exception:  # a __str__ may fail
         text = "(its text cannot be had)"
     return f"{type(error).__name__}: {text}"[:MOST_TEXT]
