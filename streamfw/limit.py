@@ -7,7 +7,7 @@ from typing import Literal, Protocol, TypeAlias
 
 import msgspec
 
-__all__ = ["Limit", "LimitKind", "Permits", "limits_of"]
+__all__ = ["Limit", "LimitKind", "Permits", "RateClaim", "RateGrant", "Rates", "limits_of"]
 
 LimitKind: TypeAlias = Literal["group", "key"]
 
@@ -18,21 +18,30 @@ class Limit(msgspec.Struct, frozen=True, repr_omit_defaults=True):
 
     - `by`: with ``"key"``, the limit holds for each key by itself. Messages without a key have no limit then.
     - `each_process`: the limit holds for each process by itself. Every broker can do that.
+    - `store`: the broker that remembers a rate over restarts, if not the subscriber's own. Postgres and memory can.
     """
 
     count: int
     per: float | None = None
     by: Literal["key"] | None = None
     each_process: bool = False
+    store: str | None = None
 
     def __post_init__(self) -> None:
         if self.count < 1 or (self.per is not None and not 0 < self.per < 10**9):
             raise ValueError(f"{self!r}: a count of at least 1, and more than 0 seconds, are needed")
+        if self.store is not None and not self.is_shared_rate:
+            raise ValueError(f"{self!r}: store= is for a rate over all processes: give per=, and no each_process=")
 
     def __str__(self) -> str:
         what = "at the same time" if self.per is None else f"begin in {self.per:g} s"
         where = "in each process" if self.each_process else "over all processes"
         return f"at most {self.count} {what}{' per key' if self.by else ''}, {where}"
+
+    @property
+    def is_shared_rate(self) -> bool:
+        """True for a rate over all processes, which needs a store to outlive them."""
+        return self.per is not None and not self.each_process
 
     @property
     def kind(self) -> LimitKind | None:
@@ -56,6 +65,35 @@ class Permits(Protocol):
 
     def allow(self, count: int) -> None:
         """Give this process `count` permits. Without a call, it has all of them."""
+
+
+class RateClaim(msgspec.Struct, frozen=True, kw_only=True):
+    """A process asks for `wanted` more begins of the rate `name`, which then count for `lasts` seconds.
+
+    Of its earlier begins, ``counts[i]`` count for another ``seconds[i]``. They leave `room` of the rate.
+    """
+
+    name: str
+    room: int
+    wanted: int
+    lasts: float
+    counts: list[int]
+    seconds: list[float]
+
+
+class RateGrant(msgspec.Struct, frozen=True):
+    """`count` handlers may begin. In `pause` seconds, the first begin of another process stops counting."""
+
+    count: int
+    pause: float
+
+
+class Rates(Protocol):
+    """Stores the begins of handlers, for each rate and process."""
+
+    async def reserve(self, scope: str, member: str, claims: Sequence[RateClaim]) -> Sequence[RateGrant]:
+        """Grant each claim what the other members leave of its room, and replace this member's entry with the claim's
+        earlier begins and the grant. Calls with one `scope` take effect one after another. Raises `BrokerError`."""
 
 
 def limits_of(given: Limit | Sequence[Limit] | None) -> tuple[Limit, ...]:

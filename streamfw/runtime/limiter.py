@@ -3,24 +3,30 @@
 Theory of operation
     Each limit is a *gate*, which knows how many handlers run, or when the last ones began. For limits of the whole
     subscriber, a worker waits before its handler begins. So no more messages are fetched than can be handled soon.
-    For limits of a key, the message waits instead, and its worker takes another one.
+    For limits of a key, the message waits instead, and its worker takes another one. A handler passes all
+    its gates at the moment it begins, so a wait for one limit uses up nothing of another.
 
-    If a limit holds over several processes, the source says how many permits this one has (`Permits`).
+    If a limit holds over several processes, the source says how many permits this one has (`Permits`). Rates
+    are also stored (`Reservations`).
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
+from itertools import chain, islice
 from typing import Any
 
+from streamfw.broker import Delivery, Subscription
 from streamfw.brokerkit.signal import Signal
 from streamfw.limit import Limit
 from streamfw.middleware import Call
 from streamfw.outcome import NotYet
 
+from .gate import Gate
+from .reservations import MOST, Reservations
 from .slot import SLOT
 
 __all__ = ["Limiter", "limited"]
@@ -28,115 +34,72 @@ __all__ = ["Limiter", "limited"]
 _PARKED = 3600.0  # seconds after which a parked message looks again by itself
 _INTERRUPTED = 0.05  # seconds until a message whose worker had to stop waiting is tried again
 _MANY = 1000  # keys from which unused ones are looked for
-
-
-class Gate:
-    """One limit in this process. Times are those of the event loop."""
-
-    __slots__ = ("_begins", "_planned", "_running", "count", "limit")
-
-    def __init__(self, limit: Limit) -> None:
-        self.limit, self.count = limit, limit.count
-        self._running = 0
-        self._begins: deque[float] = deque()  # within the last `per` seconds
-        self._planned: deque[float] = deque()  # when waiting messages look again
-
-    def pause(self, now: float) -> float:
-        """Return the seconds until another handler may begin. Infinite: when one has ended, or with more permits."""
-        if self.limit.per is None:
-            return 0.0 if self._running < self.count else math.inf
-        self._forget_old(now, self.limit.per)
-        return self._next(now, self._begins, self.limit.per) - now
-
-    def plan(self, now: float) -> float:
-        """Return the seconds until a waiting message should look again. Each gets a time of its own."""
-        if self.limit.per is None:
-            return math.inf
-        self._forget_old(now, self.limit.per)
-        at = self._next(now, [*self._begins, *self._planned], self.limit.per)
-        if at < math.inf:
-            self._planned.append(at)
-        return at - now
-
-    def _next(self, now: float, times: Sequence[float], per: float) -> float:
-        """Return when one more may begin after those at `times`."""
-        if not self.count:
-            return math.inf
-        return max(now, times[-self.count] + per) if len(times) >= self.count else now
-
-    def _forget_old(self, now: float, per: float) -> None:
-        while self._begins and self._begins[0] <= now - per:
-            self._begins.popleft()
-        while self._planned and self._planned[0] <= now:
-            self._planned.popleft()
-
-    def begin(self, now: float) -> None:
-        """Note that a handler begins."""
-        if self.limit.per is None:
-            self._running += 1
-        else:
-            self._begins.append(now)
-
-    def end(self) -> None:
-        """Note that a handler has ended."""
-        if self.limit.per is None:
-            self._running -= 1
-
-    def used(self, now: float) -> int:
-        """Return how much of the limit is in use."""
-        if self.limit.per is None:
-            return self._running
-        self._forget_old(now, self.limit.per)
-        return len(self._begins)
+_CALLED = 1.0  # seconds after which a resumed message may have left the process, so the next one is resumed
+_SOON = 0.25  # seconds of work whose keys are reserved together
+_INSTANT = 1e-6  # the shortest timer
 
 
 class _Key:
-    """The gates of one key, and the messages that wait until a handler ends."""
+    """The gates of one key, and its waiting messages. `called` was resumed and has not begun yet."""
 
-    __slots__ = ("gates", "parked")
+    __slots__ = ("called", "gates", "parked", "timer")
 
-    def __init__(self, limits: Iterable[Limit]) -> None:
-        self.gates = [Gate(limit) for limit in limits]
-        self.parked: deque[Any] = deque()
+    def __init__(self, name: str, limits: Iterable[Limit]) -> None:
+        self.gates = [Gate(limit, name) for limit in limits]
+        self.parked: OrderedDict[int, Delivery] = OrderedDict()
+        self.called: Delivery | None = None
+        self.timer: asyncio.TimerHandle | None = None
 
 
 class Limiter:
-    """The limits of one subscriber. It is the `Permits` of its source."""
+    """The limits of one subscriber, also over a pause. It is the `Permits` of its source."""
 
-    def __init__(self, limits: Sequence[Limit]) -> None:
+    def __init__(self, limits: Sequence[Limit], reservations: Reservations | None = None) -> None:
+        limits = _strictest(limits)
         self._of_keys = [limit for limit in limits if limit.by == "key"]
-        self._of_all = [limit for limit in limits if limit.by is None]
+        self._gates = [Gate(limit) for limit in limits if limit.by is None]
         counts = [limit.count for limit in limits if limit.kind == "group"]
         self.total = min(counts) if counts else None
         self.by_key = any(limit.kind == "key" for limit in limits)
-        self._resume: Callable[[Any], bool] = lambda message: False
-        self._reset()
-
-    def _reset(self) -> None:
-        self._gates = [Gate(limit) for limit in self._of_all]
+        self._reservations = reservations if any(limit.is_shared_rate for limit in limits) else None
+        self._stored: Reservations | None = None  # the same, if it has a store
+        self._resume: Callable[[Delivery], bool] = lambda message: False
+        self._upcoming: Callable[[], Iterable[Delivery]] = tuple
         self._keys: dict[str, _Key] = {}
-        self._line: deque[Signal] = deque()  # the workers that wait, in order
+        self._many = _MANY
+        self._line: OrderedDict[Signal, Delivery | None] = OrderedDict()  # the workers that wait
+        self._recent: deque[float] = deque(maxlen=MOST)  # the last begins
         self._open = True
-
-    @property
-    def holds_workers(self) -> bool:
-        """Whether workers may have to wait."""
-        return bool(self._gates)
 
     # -- for the pump
 
-    def open(self, resume: Callable[[Any], bool]) -> None:
-        """Begin. `resume` continues with a message that waits. It returns False if the message is gone."""
-        self._resume = resume
-        allowed = [gate.count for gate in self._gates]
-        self._reset()
-        for gate, count in zip(self._gates, allowed, strict=True):
-            gate.count = count
+    async def connect(self, subscription: Subscription) -> None:
+        """Find the store of the rates. Raises `BrokerError`."""
+        if self._reservations is not None:
+            self._stored = self._reservations if await self._reservations.open(subscription) else None
+
+    def open(self, resume: Callable[[Delivery], bool], upcoming: Callable[[], Iterable[Delivery]] = tuple) -> None:
+        """Begin. `resume` continues with a message that waits. It returns False if the message is gone. `upcoming`
+        returns the messages that workers take next."""
+        self._resume, self._upcoming, self._open = resume, upcoming, True
+
+    async def close(self) -> None:
+        """Forget the waiting messages, and give unused reservations back. Raises `BrokerError`."""
+        for key in self._keys.values():
+            key.parked.clear()
+            self._call_next(key)
+        if self._stored is not None:
+            await self._stored.close(chain(self._gates, *(key.gates for key in self._keys.values())))
+
+    @property
+    def trouble(self) -> str | None:
+        """The reason why workers wait for the store of the rates."""
+        return self._stored.trouble.text if self._stored is not None and self._line else None
 
     def interrupt(self, close: bool = False) -> None:
         """Let no worker wait, because the pump is held. `close`: nor later ones."""
         self._open = not close
-        line, self._line = self._line, deque()
+        line, self._line = self._line, OrderedDict()
         for waiting in line:
             waiting.set()
 
@@ -160,89 +123,154 @@ class Limiter:
 
     # -- for the workers
 
-    def enter_key(self, message: Any) -> float:
-        """Begin with a message if its key allows that, and return 0. Otherwise return the seconds to wait."""
-        if message.key is None or not self._of_keys:
-            return 0.0
-        now = asyncio.get_running_loop().time()
-        key = self._keys.get(message.key)
-        if key is None:
-            if len(self._keys) >= _MANY:
-                self._forget_unused(now)
-            key = self._keys[message.key] = _Key(self._of_keys)
-        if all(gate.pause(now) <= 0 for gate in key.gates):
-            for gate in key.gates:
-                gate.begin(now)
-            return 0.0
-        pause = max(gate.plan(now) for gate in key.gates if gate.pause(now) > 0)
-        if pause < math.inf:
-            return pause
-        key.parked.append(message)
-        return _PARKED
-
-    def _forget_unused(self, now: float) -> None:
-        self._keys = {
-            name: key for name, key in self._keys.items() if key.parked or any(gate.used(now) for gate in key.gates)
-        }
-
-    async def enter(self) -> bool:
-        """Wait for a permit of the whole subscriber, in line. Return False if the wait was interrupted."""
-        loop = asyncio.get_running_loop()
-        if not self._open:
+    async def enter(self, message: Delivery | None = None) -> bool:
+        """Wait in line until the handler may begin. Return False if the wait was interrupted, or if the message has to
+        wait for its key."""
+        clock = asyncio.get_running_loop().time
+        if not self._open and self._gates:  # with limits of keys alone, a drain can finish what holds a log back
             return False
         waiting = Signal()
-        self._line.append(waiting)
+        self._line[waiting] = message
         try:
             while waiting in self._line:
-                first = self._line[0] is waiting
-                pause = max((gate.pause(loop.time()) for gate in self._gates), default=0.0) if first else math.inf
-                if pause <= 0:
-                    now = loop.time()
-                    for gate in self._gates:
-                        gate.begin(now)
+                now = clock()
+                key = self._key_of(message, now)
+                if key is not None and _pause(key.gates, now) > 0:
+                    return False
+                gates = self._gates if key is None else self._gates + key.gates
+                if not gates:
                     return True
-                await (waiting.wait() if pause == math.inf else waiting.wait_for(pause))
+                pause = _pause(self._gates, now) if next(iter(self._line)) is waiting else math.inf
+                if pause > 0:
+                    await (waiting.wait() if pause == math.inf else waiting.wait_for(max(pause, _INSTANT)))
+                elif self._stored is not None and any(gate.needs_reservation(now) for gate in gates):
+                    if not self._open and self._stored.trouble.text:
+                        return False
+                    self._stored.request(self._to_reserve, self._wake)
+                    await waiting.wait()
+                else:
+                    for gate in gates:
+                        gate.begin(now)
+                    if key is not None:
+                        self._recent.append(now)
+                        key.parked.pop(id(message), None)
+                        self._call_next(key)
+                    return True
             return False
         finally:
-            if waiting in self._line:
-                self._line.remove(waiting)
+            self._line.pop(waiting, None)
             self._wake()
+
+    def park(self, message: Delivery) -> float:
+        """Return the seconds that a message waits after `enter` has refused it. Its key resumes it earlier."""
+        now = asyncio.get_running_loop().time()
+        key = self._key_of(message, now)
+        if key is None or not self._open or _pause(key.gates, now) <= 0:
+            return _INTERRUPTED
+        key.parked[id(message)] = message
+        if key.called is message:
+            key.parked.move_to_end(id(message), last=False)
+        key.called = None
+        self._call_in(key, _pause(key.gates, now))
+        return _PARKED
+
+    def leave(self, message: Delivery | None = None) -> None:
+        """Note that a handler has ended."""
+        for gate in self._gates:
+            gate.end()
+        self._wake()
+        if (key := self._key_of(message, asyncio.get_running_loop().time())) is not None:
+            for gate in key.gates:
+                gate.end()
+            if key.called is None:
+                self._call_next(key)
 
     def _wake(self) -> None:
         if self._line:
-            self._line[0].set()
+            next(iter(self._line)).set()
 
-    def leave(self, message: Any, key: bool, all_: bool) -> None:
-        """End with a message. `key`, `all_`: which of both it had entered."""
-        if all_:
-            for gate in self._gates:
-                gate.end()
-            self._wake()
-        entered = self._keys.get(message.key) if key and self._of_keys and message.key is not None else None
-        if entered is not None:
-            for gate in entered.gates:
-                gate.end()
-            while entered.parked and not self._resume(entered.parked.popleft()):
-                pass
+    # -- keys
+
+    def _key_of(self, message: Delivery | None, now: float) -> _Key | None:
+        if not self._of_keys or message is None or message.key is None:
+            return None
+        key = self._keys.get(message.key)
+        if key is None:
+            if len(self._keys) >= self._many:
+                self._keys = {name: one for name, one in self._keys.items() if _is_used(one, now)}
+                self._many = _MANY + 2 * len(self._keys)
+            key = self._keys[message.key] = _Key(message.key, self._of_keys)
+        return key
+
+    def _call_next(self, key: _Key) -> None:
+        """Resume the first waiting message of a key, as soon as its gates allow that."""
+        key.called = None
+        pause = _pause(key.gates, asyncio.get_running_loop().time())
+        while pause <= 0 and key.parked:
+            _, message = key.parked.popitem(last=False)
+            if self._resume(message):
+                key.called, pause = message, _CALLED
+        self._call_in(key, pause)
+
+    def _call_in(self, key: _Key, pause: float) -> None:
+        if key.timer is not None:
+            key.timer.cancel()
+            key.timer = None
+        if key.parked and pause < math.inf:
+            key.timer = asyncio.get_running_loop().call_later(max(pause, _INSTANT), self._call_next, key)
+
+    def _to_reserve(self) -> list[Gate]:
+        """Return the gates that the first worker in line needs, and those of messages that will begin soon."""
+        now = asyncio.get_running_loop().time()
+        if not self._line:
+            return []
+        sure = 1 if self._gates else len(self._line)
+        likely = sum(begun > now - _SOON for begun in self._recent)
+        gates = list(self._gates)
+        for place, message in enumerate(islice(chain(self._line.values(), self._upcoming()), sure + likely)):
+            if (key := self._key_of(message, now)) is not None and _pause(key.gates, now) <= 0:
+                gates += [gate for gate in key.gates if place < sure or _is_cheap(gate.limit)]
+        needed = {(g.limit, g.key): g for g in gates if g.needs_reservation(now) and g.pause(now) <= 0}
+        return list(needed.values())[:MOST]
+
+
+def _pause(gates: Sequence[Gate], now: float) -> float:
+    return max([gate.pause(now) for gate in gates], default=0.0)
+
+
+def _is_used(key: _Key, now: float) -> bool:
+    return bool(key.parked) or any(gate.used(now) or gate.reserved_until > now for gate in key.gates)
+
+
+def _is_cheap(limit: Limit) -> bool:
+    """Return whether a reservation that is never used costs at most a tenth of the rate, or a minute."""
+    return limit.count >= 10 or (limit.per or 0) <= 60
+
+
+def _strictest(limits: Sequence[Limit]) -> list[Limit]:
+    """Return one of the limits that differ only in their count, because they would share their entry in the store."""
+    kinds: dict[object, Limit] = {}
+    for limit in limits:
+        kind = (limit.per, limit.by, limit.each_process)
+        if kind not in kinds or limit.count < kinds[kind].count:
+            kinds[kind] = limit
+    return list(kinds.values())
 
 
 def limited(call: Call, limiter: Limiter, batch: bool) -> Call:
     """Return `call` within these limits. The time limit of the handler does not include the wait."""
 
     async def call_within_limits(message: Any) -> Any:
-        if not batch and (pause := limiter.enter_key(message)):
-            return NotYet(pause)
-        entered = False
+        slot, single = SLOT.get(), None if batch else message
+        slot.wait()
+        if not await limiter.enter(single):
+            return NotYet(_INTERRUPTED if batch else limiter.park(message))
         try:
-            if limiter.holds_workers:
-                slot = SLOT.get()
-                slot.wait()
-                entered = await limiter.enter()
-                if not entered:
-                    return NotYet(_INTERRUPTED)
-                slot.begin(in_thread=False)
+            if not batch and message.lost:  # while it waited; another process may have it by now
+                return NotYet(_INTERRUPTED)
+            slot.begin(in_thread=False)
             return await call(message)
         finally:
-            limiter.leave(message, not batch, entered)
+            limiter.leave(single)
 
     return call_within_limits

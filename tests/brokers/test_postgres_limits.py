@@ -47,10 +47,10 @@ async def test_permits_are_shared_and_never_too_many(on: Kit, form: Form) -> Non
     fair = _counts(one)[0]
     await asyncio.sleep(0.3)
     assert fair in (2, 3) and _counts(two) == [0], "all permits are in use"
-    one.leave(None, key=False, all_=True)
+    one.leave()
     await eventually(lambda: _counts(two) == [1])
     for _ in range(4):
-        one.leave(None, key=False, all_=True)
+        one.leave()
     await eventually(lambda: _counts(two) == [5 - fair])
     await first.close()
     await eventually(lambda: _counts(two) == [5])

@@ -1,0 +1,59 @@
+"""The state of one limit in one process."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+
+from streamfw.limit import Limit
+
+__all__ = ["Gate"]
+
+
+class Gate:
+    """One limit, of the whole subscriber or of one `key`. Times are those of the event loop.
+
+    `count` is this process's share. For a stored rate, `reserved` handlers may begin until `reserved_until`, and the
+    store is not asked again before `refused_until`.
+    """
+
+    __slots__ = ("_running", "begins", "count", "key", "limit", "refused_until", "reserved", "reserved_until")
+
+    def __init__(self, limit: Limit, key: str | None = None) -> None:
+        self.limit, self.count, self.key = limit, limit.count, key
+        self._running = self.reserved = 0
+        self.begins: deque[float] = deque()  # within the last `per` seconds
+        self.reserved_until = self.refused_until = -math.inf
+
+    def pause(self, now: float) -> float:
+        """Return the seconds until another handler may begin. Infinite: when one has ended, or with more permits."""
+        if self.used(now) < self.count:
+            return max(0.0, self.refused_until - now)
+        if self.limit.per is None or not self.count:
+            return math.inf
+        return self.begins[-self.count] + self.limit.per - now
+
+    def needs_reservation(self, now: float) -> bool:
+        """Return whether the store must be asked before a handler begins."""
+        return not (self.reserved and now < self.reserved_until) and self.limit.is_shared_rate
+
+    def begin(self, now: float) -> None:
+        """Note that a handler begins."""
+        if self.limit.per is None:
+            self._running += 1
+        else:
+            self.begins.append(now)
+            self.reserved = max(0, self.reserved - 1)
+
+    def end(self) -> None:
+        """Note that a handler has ended."""
+        if self.limit.per is None:
+            self._running -= 1
+
+    def used(self, now: float) -> int:
+        """Return how much of the limit is in use."""
+        if self.limit.per is None:
+            return self._running
+        while self.begins and self.begins[0] + self.limit.per <= now:
+            self.begins.popleft()
+        return len(self.begins)

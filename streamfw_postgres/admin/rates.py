@@ -1,0 +1,26 @@
+"""The rates of limits, stored in Postgres."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from streamfw.limit import RateClaim, RateGrant
+from streamfw_postgres.schema.identifiers import placed
+from streamfw_postgres.schema.rates import RESERVE_SQL
+from streamfw_postgres.sessions.dedicated import DedicatedConnection
+
+__all__ = ["PostgresRates"]
+
+
+class PostgresRates:
+    """See `Rates`."""
+
+    def __init__(self, role: DedicatedConnection, schema: str) -> None:
+        self._role, self._sql = role, placed(RESERVE_SQL, schema)
+
+    async def reserve(self, scope: str, member: str, claims: Sequence[RateClaim]) -> Sequence[RateGrant]:
+        """See `Rates.reserve`: one statement."""
+        rows = await self._role.fetch(self._sql, scope, member, msgspec.json.encode(claims).decode())
+        return [RateGrant(*row) for row in rows]
