@@ -43,6 +43,8 @@ from streamfw.message import (
 )
 from streamfw.outcome import DeadLetter
 
+from .rates import MemoryRates
+
 __all__ = ["Queue", "Store", "Stored", "as_messages", "clock", "now"]
 
 clock = time.monotonic
@@ -260,6 +262,8 @@ class Store:
         "clock",
         "count",
         "marks",
+        "rates",
+        "rules",
         "schedules",
         "tag",
         "topics",
@@ -269,10 +273,12 @@ class Store:
     )
 
     def __init__(self) -> None:
-        self.unique: dict[tuple[str, str], tuple[int, str, float]] = {}
+        self.unique: dict[tuple[str, str], tuple[set[int], str, float]] = {}
         self.topics: dict[str, dict[str, Queue]] = {}
         self.clock = clock
         self.schedules: dict[str, float] = {}
+        self.rules: dict[str, str] = {}
+        self.rates = MemoryRates()
         self.marks: dict[tuple[str, str], Any] = {}
         self.tracked: dict[str, Any] = {}
         self.count = 0
@@ -341,25 +347,30 @@ class Store:
         self._put(message, size, stamp, None, due)
 
     def add_unique(self, message: Outgoing, size: int, stamp: float, unique: Unique) -> Placed:
-        """Store one message, unless one with its unique key waits."""
-        key, now = (message.name, unique.key), self.clock()
-        seq, identity, until = self.unique.get(key, (0, "", 0.0))
-        waiting = self.waiting(message.name, {seq})
-        if (waiting and unique.if_waiting != "replace") or (not waiting and until > now):
+        """Store one message for each group for which none with its unique key waits, or replace those that do."""
+        key, now, replaces = (message.name, unique.key), self.clock(), unique.if_waiting == "replace"
+        seqs, identity, until = self.unique.get(key, (set(), "", 0.0))
+        queues = list(self.topics.get(message.name, {}).values()) if seqs else []
+        waiting = [(queue, one) for queue in queues for one in queue.waiting_messages() if one.seq in seqs]
+        # A retry cannot stand for a new request, because an inbox may know its id.
+        served = {queue for queue, one in waiting if not one.attempt and not replaces}
+        replaced = replaces and self.remove(message.name, seqs)
+        if not replaced and (until > now or (served and len(served) == len(queues))):
             return Placed("kept", identity)
-        if waiting:
-            self.remove(message.name, {seq})
-            message = msgspec.structs.replace(message, message_id=identity)
         self.add(message, size, stamp)
-        self.unique[key] = self._seq, message.message_id, now + unique.window if unique.window else 0.0
+        for queue in served:
+            if queue.remove({self._seq}):
+                self.free(1, size)
+        seqs = {self._seq, *(one.seq for _, one in waiting)}
+        self.unique[key] = seqs, message.message_id, now + unique.window if unique.window else 0.0
         if len(self.unique) > 2 * self.count + 1000:
-            self.unique = {k: v for k, v in self.unique.items() if v[2] > now or self.waiting(k[0], {v[0]})}
-        return Placed("replaced" if waiting else "new", message.message_id)
+            self.unique = {k: v for k, v in self.unique.items() if v[2] > now or self.waiting(k[0], v[0])}
+        return Placed("replaced" if replaced else "new", message.message_id)
 
     def chosen(self, name: str, message_id: str | None, unique_key: str | None) -> set[int]:
         """Return the numbers of the waiting messages with this id or unique key."""
         if unique_key is not None:
-            return {self.unique.get((name, unique_key), (0, "", 0.0))[0]}
+            return self.unique.get((name, unique_key), (set(), "", 0.0))[0]
         queues = self.topics.get(name, {}).values()
         return {one.seq for queue in queues for one in queue.waiting_messages() if one.message_id == message_id}
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, TypeAlias
 
-from streamfw.errors import BrokerError, PublishError, Rejected, Unavailable, Unroutable
+from streamfw.errors import BrokerError, BrokerRefused, PublishError, Rejected, Unavailable, Unroutable
 from streamfw.message import Outgoing, Placed
 from streamfw_postgres.consume.statements import Statements
 
@@ -13,6 +13,8 @@ from .encoding import Item, columns, prepared, text_mistake
 from .publisher import failure
 
 __all__ = ["Fetch", "TransactionStore", "store_unique"]
+
+_NO_FUNCTION = "42883"
 
 Fetch: TypeAlias = Callable[[str, Sequence[Any]], Awaitable[Any]]
 """Executes a statement with parameters $1, $2, .. in the transaction and returns its only value."""
@@ -92,9 +94,11 @@ class TransactionStore:
         return unknown or ()
 
 
-async def store_unique(fetch: Fetch, sql: str, message: Outgoing, max_body: int) -> PublishError | None:
+async def store_unique(
+    fetch: Fetch, sql: str, message: Outgoing, max_body: int, alone: bool = False
+) -> PublishError | None:
     """Store a message with a unique key, and note in `Outgoing.unique` what was done. Return an error if the table
-    cannot store it."""
+    cannot store it. `alone`: no transaction is open."""
     unique = message.unique
     assert unique is not None
     error, encoded = prepared(message, max_body)
@@ -102,9 +106,15 @@ async def store_unique(fetch: Fetch, sql: str, message: Outgoing, max_body: int)
         return error
     if mistake := text_mistake(unique.key):
         return Rejected(f"unique_key: {mistake}", name=message.name, message_id=message.message_id)
-    replaces = unique.if_waiting == "replace"
-    values = (message.name, unique.key, replaces, unique.window, message.message_id)
+    values = (message.name, unique.key, unique.if_waiting, unique.window, message.message_id)
     content = (message.key, encoded, message.body, message.priority, message.delay)
-    how, identity = await fetch(sql, (*values, *content))
+    try:
+        how, identity = await fetch(sql, (*values, *content, alone))
+    except Exception as error:  # of the caller's driver, on whose connection no version was checked
+        if getattr(getattr(error, "orig", error), "sqlstate", None) == _NO_FUNCTION:
+            raise BrokerRefused(
+                "Postgres: unique messages need a newer schema: run `streamfw postgres migrate`"
+            ) from error
+        raise
     unique.placed = Placed(how, identity)
     return None

@@ -6,8 +6,9 @@ from typing import Final
 
 from .fair import FIRST_TURN
 from .migrations import Migration, Part
+from .unique_requests import REQUESTS_SQL
 
-__all__ = ["CANCEL_SQL", "PUBLISH_SQL", "RESCHEDULE_SQL", "SWEEP_SQL", "UNIQUE"]
+__all__ = ["CANCEL_SQL", "MAY_SWEEP_SQL", "PUBLISH_SQL", "RESCHEDULE_SQL", "SWEEP_SQL", "UNIQUE"]
 
 # A key's row lists the rows of its message, one per group. So the table of messages needs no index for it, and messages
 # without a key cost nothing. The row is locked while its message is published, replaced or cancelled. A message that a
@@ -25,6 +26,7 @@ comment on table {schema}.unique_key is
   'Keys of unique messages. ids: their rows. until: they count as waiting until then, even if they are done.';
 """
 
+# Earlier releases call this function. This one calls `request_unique`.
 _FUNCTION = """
 create function {schema}.publish_unique(
   queue_ text, key_ text, replaces boolean, keep_for float8, id_ text, message_key text, headers_ bytea, body_ bytea,
@@ -79,12 +81,16 @@ _FAIR = (
 
 UNIQUE: Final = Part(
     "unique",
-    (Migration(1, "unique messages", 1, _TABLE + _FUNCTION), Migration(2, "unique messages in fair queues", 1, _FAIR)),
+    (
+        Migration(1, "unique messages", 1, _TABLE + _FUNCTION),
+        Migration(2, "unique messages in fair queues", 1, _FAIR),
+        Migration(3, "unique messages for each group", 1, REQUESTS_SQL),
+    ),
 )
 
 PUBLISH_SQL: Final = (
-    "select {schema}.publish_unique($1::text, $2::text, $3::bool, $4::float8, $5::text, "
-    "$6::text, $7::bytea, $8::bytea, $9::int, $10::float8)"
+    "select {schema}.request_unique($1::text, $2::text, $3::text, $4::float8, $5::text, "
+    "$6::text, $7::bytea, $8::bytea, $9::int, $10::float8, $11::bool)"
 )
 
 # $1 queue, $2 message id or null, $3 unique key or null. The rows of a waiting message. Without a key, the queue's part
@@ -103,7 +109,9 @@ array(select m.id from {schema}.message m where m.lease_until < now() and m.id =
 CANCEL_SQL: Final = f"""
 with gone as (delete from {{schema}}.message where id = any({_CHOSEN}) returning id),
 forgotten as (
-  delete from {{schema}}.unique_key u where u.queue = $1::text and u.key = $3::text and exists (select from gone))
+  delete from {{schema}}.unique_key where queue = $1::text and key = (
+    select u.key from {{schema}}.unique_key u where u.queue = $1::text and u.key = $3::text
+      and exists (select from gone) for update skip locked))
 select count(*) from gone"""
 
 # $4 seconds from now.
@@ -113,9 +121,20 @@ with moved as (
   where id = any({_CHOSEN}) returning id)
 select count(*) from moved"""
 
-# Removes up to a thousand keys whose messages are gone.
+MAY_SWEEP_SQL: Final = "select has_table_privilege(to_regclass('{schema}.unique_key'), 'delete')"
+
+# Of a thousand keys behind $1 (queue) and $2 (key), removes those whose messages are gone. Returns the last one if more
+# may follow. The ids are compared under the lock, because the snapshot lacks a message that was published meanwhile.
 SWEEP_SQL: Final = """
-delete from {schema}.unique_key where (queue, key) in (
-  select u.queue, u.key from {schema}.unique_key u
-  where u.until < now() and not exists (select from {schema}.message m where m.id = any(u.ids))
-  limit 1000 for update skip locked)"""
+with page as materialized (
+  select u.queue, u.key, u.ids, u.until from {schema}.unique_key u where (u.queue, u.key) > ($1::text, $2::text)
+  order by u.queue, u.key limit 1000),
+finished as materialized (
+  select * from page p
+  where p.until < now() and (select count(*) from {schema}.message m where m.id = any(p.ids)) = 0),
+gone as (
+  delete from {schema}.unique_key where ctid = any(array(
+    select x.ctid from finished f cross join lateral (
+      select u.ctid from {schema}.unique_key u where u.queue = f.queue and u.key = f.key and u.ids = f.ids
+      for update skip locked) x)))
+select array[queue, key] from page order by queue, key offset 999"""

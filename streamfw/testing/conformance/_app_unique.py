@@ -34,7 +34,8 @@ class AppUniqueConformance(AppKit):
             kept = await app.publish_unique(name, 2, "a")
             assert (first.how, kept.how, kept.message_id) == ("new", "kept", first.message_id)
             replaced = await app.publish_unique(name, 3, "a", if_waiting="replace")
-            assert (replaced.how, replaced.message_id) == ("replaced", first.message_id)
+            assert replaced.how == "replaced"
+            assert replaced.message_id != first.message_id, "an inbox may know the old id"
             with pytest.raises(Duplicate, match="waits already"):
                 await app.publish_unique(name, 4, "a", if_waiting="reject")
             assert (await app.publish_unique(name, 5, "b")).how == "new"
