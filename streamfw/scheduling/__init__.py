@@ -3,6 +3,6 @@
 from __future__ import annotations
 
 from .marks import cron, every
-from .schedule import Cron, Every, Missed, Schedule
+from .schedule import Cron, Every, Missed, Overlap, Schedule
 
-__all__ = ["Cron", "Every", "Missed", "Schedule", "cron", "every"]
+__all__ = ["Cron", "Every", "Missed", "Overlap", "Schedule", "cron", "every"]

@@ -7,7 +7,7 @@ from typing import Any, TypeVar, Unpack
 
 from streamfw.declaration import SubscriberOptions, subscriber
 
-from .schedule import Cron, Every, Missed
+from .schedule import Cron, Every, Missed, Overlap
 
 __all__ = ["cron", "every"]
 
@@ -21,6 +21,8 @@ def every(
     minutes: float = 0,
     seconds: float = 0,
     missed: Missed = "once",
+    overlap: Overlap = "allow",
+    name: str | None = None,
     **options: Unpack[SubscriberOptions],
 ) -> Callable[[F], F]:
     """Run a function at a constant interval, once over all processes of the app.
@@ -33,19 +35,28 @@ def every(
 
     - `missed`: what happens to firings that were due while no process ran: ``"once"`` is one for all of them,
       ``"skip"`` none, and ``"all"`` each, at most the last thousand.
+    - `overlap`: ``"skip"`` leaves a firing out while an earlier one waits, runs or is retried.
+    - `name`: identifies the schedule in its app instead of the function's name, so that the function can be renamed.
     - `broker`: the broker that stores the schedule. Postgres and memory can.
     """
-    return subscriber(Every(days * 86400 + hours * 3600 + minutes * 60 + seconds, missed), **options)
+    return subscriber(Every(days * 86400 + hours * 3600 + minutes * 60 + seconds, missed, overlap, name), **options)
 
 
 def cron(
-    expression: str, *, tz: str = "UTC", missed: Missed = "once", **options: Unpack[SubscriberOptions]
+    expression: str,
+    *,
+    tz: str = "UTC",
+    missed: Missed = "once",
+    overlap: Overlap = "allow",
+    name: str | None = None,
+    **options: Unpack[SubscriberOptions],
 ) -> Callable[[F], F]:
     """Run a function at the times of a cron expression, once over all processes of the app (extra ``cron``).
 
         @cron("0 3 * * *", tz="Europe/Berlin")
         async def report(at: datetime) -> None: ...
 
-    `tz`: the time zone of the expression. See `Cron` for the days on which clocks change. The rest is as for `every`.
+    `tz`: the time zone of the expression and of `at`. See `Cron` for the days on which clocks change. The rest is as
+    for `every`.
     """
-    return subscriber(Cron(expression, tz, missed), **options)
+    return subscriber(Cron(expression, tz, missed, overlap, name), **options)

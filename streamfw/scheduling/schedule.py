@@ -2,28 +2,32 @@
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
-from datetime import datetime, timedelta
-from itertools import islice
-from typing import TYPE_CHECKING, Final, Literal, TypeAlias
+from collections import deque
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from itertools import takewhile
+from typing import Final, Literal, TypeAlias
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
-if TYPE_CHECKING:
-    from cronsim import CronSim
-
-__all__ = ["MOST", "Cron", "Every", "Missed", "Schedule"]
+__all__ = ["MOST", "Cron", "Every", "Missed", "Overlap", "Schedule"]
 
 Missed: TypeAlias = Literal["once", "skip", "all"]
 """What happens to firings that were due while no process ran: one for all of them, none, or each."""
+Overlap: TypeAlias = Literal["allow", "skip"]
+"""The fate of a firing while an earlier one is unfinished."""
 MOST: Final = 1000
 """The most missed firings that are made up for."""
-_RECENT: Final = timedelta(days=2)
 
 
 class Schedule(ABC):
     """When periodic work is due."""
 
     missed: Missed
+    overlap: Overlap = "allow"
+    identity: str | None = None
+    """The name under which it is stored. None: that of its function."""
 
     @abstractmethod
     def after(self, last: float) -> float:
@@ -38,17 +42,33 @@ class Schedule(ABC):
     def name(self) -> str:
         """The schedule in words, for errors and the command line."""
 
+    def local(self, moment: float) -> datetime:
+        """Return a time as the handler gets it."""
+        return datetime.fromtimestamp(moment, UTC)
+
     def mistakes(self) -> list[str]:
         """Return what is wrong with it."""
         known = ("once", "skip", "all")
-        return [] if self.missed in known else [f"missed={self.missed!r}: one of {', '.join(known)} is needed"]
+        found = [] if self.missed in known else [f"missed={self.missed!r}: one of {', '.join(known)} is needed"]
+        if self.overlap not in ("allow", "skip"):
+            found.append(f"overlap={self.overlap!r}: allow or skip is needed")
+        elif self.overlap == "skip" and self.missed == "all":
+            found.append(
+                "overlap='skip' leaves firings out, and missed='all' asks for each: use limit=Limit(1) instead"
+            )
+        if self.identity is not None and not re.fullmatch(r"[\w-]+", str(self.identity)):
+            found.append(f"name={self.identity!r}: letters, digits, '_' and '-' are needed")
+        return found
 
 
 class Every(Schedule):
     """At a constant interval in seconds. The first firing is one interval after the schedule was first used."""
 
-    def __init__(self, seconds: float, missed: Missed = "once") -> None:
+    def __init__(
+        self, seconds: float, missed: Missed = "once", overlap: Overlap = "allow", identity: str | None = None
+    ) -> None:
         self.seconds, self.missed = seconds, missed
+        self.overlap, self.identity = overlap, identity
 
     def after(self, last: float) -> float:
         """See `Schedule.after`."""
@@ -81,30 +101,54 @@ class Cron(Schedule):
     and work of every hour in both.
     """
 
-    def __init__(self, expression: str, tz: str = "UTC", missed: Missed = "once") -> None:
+    def __init__(
+        self,
+        expression: str,
+        tz: str = "UTC",
+        missed: Missed = "once",
+        overlap: Overlap = "allow",
+        identity: str | None = None,
+    ) -> None:
         self.expression, self.tz, self.missed = expression, tz, missed
+        self.overlap, self.identity = overlap, identity
 
-    def _from(self, moment: float) -> CronSim:
+    def local(self, moment: float) -> datetime:
+        """See `Schedule.local`."""
+        return datetime.fromtimestamp(moment, ZoneInfo(self.tz))
+
+    def _from(self, last: float) -> Iterator[float]:
+        """Yield the due times after `last`."""
         from cronsim import CronSim
 
-        return CronSim(self.expression, datetime.fromtimestamp(moment, ZoneInfo(self.tz)))
+        # Fixed times of day are found on the wall clock. cronsim does that only for expressions without seconds.
+        fixed = not any(field.startswith("*") for field in self.expression.split()[-5:-3])
+        start = self.local(last)
+        for found in CronSim(self.expression, start.replace(tzinfo=None) if fixed else start):
+            moment = self._first_at(found) if fixed else found.timestamp()
+            if moment > last:
+                last = moment
+                yield moment
+
+    def _first_at(self, wall: datetime) -> float:
+        """Return when the clocks first show this time, or jump over it."""
+        while True:
+            moment = wall.replace(tzinfo=ZoneInfo(self.tz), fold=0).timestamp()
+            if self.local(moment).replace(tzinfo=None) == wall:
+                return moment
+            wall = wall.replace(second=0) + timedelta(minutes=1)
 
     def after(self, last: float) -> float:
         """See `Schedule.after`."""
-        return next(self._from(last)).timestamp()
+        return next(self._from(last))
 
     def between(self, last: float, now: float) -> list[float]:
         """See `Schedule.between`."""
-        # Frequent work has enough firings within the last days. Rare work has few since `last`.
-        for begin in (max(last, now - _RECENT.total_seconds()), last):
-            found = []
-            for moment in islice(self._from(begin), 200_000):
-                if moment.timestamp() > now:
-                    break
-                found.append(moment.timestamp())
-            if found:
-                return found[-MOST:]
-        return []
+        span = float(MOST)  # it grows, so that frequent work is not counted through a long pause
+        while True:
+            found = deque(takewhile(lambda moment: moment <= now, self._from(max(last, now - span))), MOST)
+            if len(found) == MOST or now - span <= last:
+                return list(found)
+            span *= 4
 
     @property
     def name(self) -> str:
@@ -116,7 +160,7 @@ class Cron(Schedule):
         try:
             from cronsim import CronSimError
         except ImportError:
-            return ["cron expressions need cronsim; install it with: pip install 'streamfw[cron]'"]
+            return ["cron expressions need cronsim; install it with: pip install cronsim"]
         found = super().mistakes()
         try:
             ZoneInfo(self.tz)
