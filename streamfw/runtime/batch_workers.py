@@ -17,7 +17,7 @@ from typing import Any
 
 from streamfw.broker import Delivery, Settlement
 from streamfw.brokerkit.signal import Signal
-from streamfw.codec import undecoded
+from streamfw.codec import KeyedDecoder, undecoded
 from streamfw.errors import PartialFailure
 from streamfw.message import MessageBatch
 from streamfw.outcome import ACK, RELEASE, Outcome
@@ -215,14 +215,16 @@ class BatchWorkerPool(WorkerPool):
         if decode is None:
             return messages, list(messages)  # the handler takes the messages themselves, in its own list
         try:
-            return messages, [decode(message.body) for message in messages]
+            if not isinstance(decode, KeyedDecoder):
+                return messages, [decode(message.body) for message in messages]
         except Exception:
             pass  # find the wrong one below
         good: list[Delivery] = []
         values: list[Any] = []
         for message in messages:
             try:
-                values.append(decode(message.body))
+                body = message.body
+                values.append(decode(body, message.key) if isinstance(decode, KeyedDecoder) else decode(body))
             except Exception as error:
                 bad.append((message, self.policy.outcome(message, undecoded(error, message.body))))
             else:
