@@ -445,6 +445,11 @@ class Source(ABC):
         not end before the last commit of the position. For positional sources. Called while the pump is held."""
         return False
 
+    def remainder(self, seconds: float) -> Sequence[Delivery]:
+        """Return messages that were not fetched yet and hold back settled ones, such as the rest of a transaction. For
+        positional sources. A drain that has `seconds` left calls it after `stop`, until it returns nothing."""
+        return ()
+
     async def seek(self, to: Position) -> None:
         """Continue at another position, in the partitions of this source. Only with `Capabilities.seek`.
 
