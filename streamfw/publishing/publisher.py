@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Generic, TypeVar, Unpack
 
+from streamfw.deprecated.members import renamed_argument
 from streamfw.errors import NotRunning, PublishError
 from streamfw.message import IfWaiting, Placed
 
@@ -37,6 +38,7 @@ class Publisher(Generic[T]):
         self.requests = requests
         self._publish_path: PublishPath | None = None
 
+    @renamed_argument("outlet", "path")
     def bind(self, path: PublishPath) -> None:
         """Set where it publishes. The app does that at build."""
         self._publish_path = path
