@@ -296,11 +296,11 @@ class App:
         """Publish to `name`, unless a message with this `unique_key` still waits there. Return what was done.
 
         - `if_waiting`: what happens then. ``"keep"`` publishes nothing. ``"replace"`` gives the waiting message the new
-          content and delay. ``"reject"`` raises `Duplicate`.
+          content, id and delay. ``"reject"`` raises `Duplicate`.
         - `window`: seconds after the publish in which the message counts as waiting, even if it is done.
 
-        A message that a subscriber has taken does not wait any more. For Postgres and memory. Otherwise raises
-        `Rejected`.
+        Each group counts by itself, and a message that it has taken does not wait any more. For Postgres and memory.
+        Otherwise raises `Rejected`.
         """
         if "using" in options:
             self.build()

@@ -18,6 +18,7 @@ from streamfw.brokerkit.cancellation import to_its_end
 from streamfw.brokerkit.option_errors import near
 from streamfw.build.built import Built, BuiltSubscriber, subscriptions_at
 from streamfw.config.settings import Settings
+from streamfw.printable import error_text
 from streamfw.publishing.replies import ReplyInbox
 from streamfw.runtime.components import RunningComponents
 from streamfw.runtime.late_brokers import LateBrokers
@@ -306,7 +307,7 @@ class AppRun:
         """End a subscriber, a component or an inbox because of an error."""
         if self.failure is None:
             self.failure = error
-            logger.error("a subscriber ended: %s", error, extra={"app": self._settings.name})
+            logger.error("a subscriber ended: %s", error_text(error), extra={"app": self._settings.name})
             if not self._draining:
                 self._on_failure(error)
 

@@ -50,7 +50,7 @@ from .brokerkit.addresses import address_of_url
 from .brokerkit.cancellation import to_its_end
 from .delivery import Delivery
 from .errors import BrokerError, PublishError, SettleError, Unsupported, redact
-from .limit import LimitKind, Permits
+from .limit import LimitKind, Permits, Rates
 from .marks import Marks
 from .message import Headers, Message, Outgoing
 from .outcome import Outcome
@@ -569,6 +569,19 @@ class Connection(ABC):
     ) -> bool:
         """Deliver a waiting message `delay` seconds from now, earlier or later than before. Otherwise like `cancel`."""
         raise Unsupported(f"{type(self).__name__} cannot reschedule messages")
+
+    async def rates(self) -> Rates:
+        """Return the store of rates; see `Limit`. Raises `BrokerError`."""
+        raise Unsupported(f"{type(self).__name__} stores no rates: name a broker on Postgres with Limit(store=)")
+
+    async def define_schedule(self, schedule: str, rule: str, now: float) -> str | None:
+        """Store the rule of a schedule. If it had another one, return that, and count the schedule as fired `now`.
+        The default stores nothing."""
+        return None
+
+    async def has_unfinished(self, name: str) -> bool:
+        """Return whether a message at `name` waits, is delayed or is being handled. The default asks `queues`."""
+        return any(one.waiting or one.delayed or one.in_work for one in await self.queues() if one.name == name)
 
     async def fired(self, schedule: str, now: float) -> float:
         """Return when a schedule fired last, in seconds since 1970. A new one counts as fired `now`. With

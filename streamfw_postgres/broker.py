@@ -17,6 +17,7 @@ from streamfw_postgres.schema.history import HISTORY
 from streamfw_postgres.schema.inbox import INBOX
 from streamfw_postgres.schema.migrate import migrated, planned
 from streamfw_postgres.schema.queues import QUEUES
+from streamfw_postgres.schema.rates import RATES
 from streamfw_postgres.schema.relays import RELAYS
 from streamfw_postgres.schema.schedules import SCHEDULES
 from streamfw_postgres.schema.table_copies import COPIES
@@ -37,7 +38,7 @@ from .wal.setup import slot_mistakes
 
 __all__ = ["PARTS", "PostgresBroker", "migrate"]
 
-PARTS = (QUEUES, SCHEDULES, UNIQUE, INBOX, TRACKED, HISTORY, COPIES, RELAYS)
+PARTS = (QUEUES, SCHEDULES, UNIQUE, INBOX, TRACKED, HISTORY, COPIES, RELAYS, RATES)
 """The features with tables."""
 
 _MAX_BODY = 16 * 1024 * 1024

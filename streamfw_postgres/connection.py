@@ -13,12 +13,14 @@ import asyncpg
 from streamfw.broker import REPLY_PREFIX, Health, Subscription
 from streamfw.brokerkit.combining import Combined
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable, PublishError
+from streamfw.limit import Rates
 from streamfw.marks import Marks
 from streamfw.message import REPLY_TO, Outgoing
 from streamfw.relay_registry import RelayRegistry
 from streamfw.tracked_messages import TrackedMessages
 from streamfw_postgres.admin.administration import Administration
 from streamfw_postgres.admin.marks import PostgresMarks
+from streamfw_postgres.admin.rates import PostgresRates
 from streamfw_postgres.admin.relays import PostgresRelayRegistry
 from streamfw_postgres.admin.tracked import PostgresTrackedMessages
 from streamfw_postgres.consume.host import Neighbour
@@ -31,16 +33,18 @@ from streamfw_postgres.publish.emitting import emit
 from streamfw_postgres.publish.in_transaction import TransactionPublisher
 from streamfw_postgres.publish.notifications import Listener, Notifier, Wakes, channel_of, shared_wakes
 from streamfw_postgres.publish.publisher import PostgresPublisher, failure
-from streamfw_postgres.publish.storing import TransactionStore, store_unique
+from streamfw_postgres.publish.storing import TransactionStore
+from streamfw_postgres.publish.unique_keys import UniqueKeys
 from streamfw_postgres.rowlock.source import RowLockSource
 from streamfw_postgres.rowlock.statements import LockStatements
 from streamfw_postgres.schema.history import HISTORY, KEEP_SQL
 from streamfw_postgres.schema.identifiers import placed, quoted
 from streamfw_postgres.schema.inbox import INBOX
-from streamfw_postgres.schema.migrate import migrated
+from streamfw_postgres.schema.migrate import migrated, require
 from streamfw_postgres.schema.migrations import check_version, current_version, refuse_read_only
 from streamfw_postgres.schema.queues import QUEUES
-from streamfw_postgres.schema.schedules import FIRED_SQL, MOVE_SQL, SCHEDULES
+from streamfw_postgres.schema.rates import RATES
+from streamfw_postgres.schema.schedules import DEFINE_SQL, FIRED_SQL, MOVE_SQL, SCHEDULES, UNFINISHED_SQL
 from streamfw_postgres.schema.tracked import TRACKED
 from streamfw_postgres.schema.unique import UNIQUE
 from streamfw_postgres.sessions.database import Database
@@ -58,7 +62,6 @@ from .wal.source import WalSource
 __all__ = ["PostgresConnection"]
 
 log = logging.getLogger("streamfw.postgres")
-_SWEEP = 500  # unique messages until the keys of finished ones are removed
 
 
 class PostgresConnection(Administration):
@@ -80,8 +83,6 @@ class PostgresConnection(Administration):
         self._marks: PostgresMarks | None = None
         self._tracked: PostgresTrackedMessages | None = None
         self._log = LogReaders(self, database, row_decoders or {})
-        self._placed = 0
-        self._largest = settings.max_body
         self._publishes = self.dedicated("publishing")
         self.looking = self.dedicated("looking at whole queues")
         channel = channel_of(settings.schema)
@@ -89,6 +90,7 @@ class PostgresConnection(Administration):
         self._publisher = PostgresPublisher(
             self._publishes, self.dedicated("registering a queue"), self.statements, settings.max_body, self._published
         )
+        self._unique = UniqueKeys(self._publishes, self.statements, settings)
         self._emitted: dict[str, Combined[Outgoing, PublishError | None]] = {}
         self._wakes = Wakes()
         self._channel = channel
@@ -150,6 +152,7 @@ class PostgresConnection(Administration):
             not subscription.elsewhere for subscription in subscriptions
         ):  # others may only have the right to publish
             await self._publishes.fetch(self.statements.orphans)
+            self._unique.start_sweeping()
         return await room_warnings(self._publishes, subscriptions, self.settings)
 
     # ---------------------------------------------------------------- sources
@@ -263,16 +266,13 @@ class PostgresConnection(Administration):
                 continue
             try:
                 await self.require(UNIQUE)
-                answers.append(await store_unique(self._fetch, self.statements.publish_unique, message, self._largest))
+                answers.append(await self._unique.publish(message))
             except BrokerClosed:
                 raise
             except BrokerError as error:
                 answers.append(failure(message, error))
                 continue
             self._published({message.name: message.delay > 0})
-            self._placed += 1
-            if self._placed % _SWEEP == 0:
-                await self._patient().fetch(self.statements.sweep_unique)
         return answers
 
     async def _fetch(self, sql: str, values: Sequence[Any]) -> Any:
@@ -356,6 +356,21 @@ class PostgresConnection(Administration):
             )
         return self._tracked
 
+    async def rates(self) -> Rates:
+        """See `Connection.rates`. They share the connection for publishing."""
+        await require(self._publishes, self._database.connect, self.settings.schema, RATES, self.settings.migrates)
+        return PostgresRates(self._publishes, self.settings.schema)
+
+    async def define_schedule(self, schedule: str, rule: str, now: float) -> str | None:
+        """See `Connection.define_schedule`."""
+        await self.require(SCHEDULES)
+        earlier: str | None = await self._patient().value(placed(DEFINE_SQL, self.settings.schema), schedule, rule, now)
+        return earlier
+
+    async def has_unfinished(self, name: str) -> bool:
+        """See `Connection.has_unfinished`."""
+        return bool(await self._patient().value(placed(UNFINISHED_SQL, self.settings.schema), name))
+
     async def fired(self, schedule: str, now: float) -> float:
         """See `Connection.fired`."""
         await self.require(SCHEDULES)
@@ -408,4 +423,5 @@ class PostgresConnection(Administration):
             await self._listener.close()
         await self.pool.close()
         await asyncio.gather(*(role.close() for role in self._roles))
+        await self._unique.close()
         await asyncio.sleep(0)  # in which the sockets of terminated connections are closed

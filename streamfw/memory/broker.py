@@ -42,6 +42,7 @@ from streamfw.errors import (
     Unroutable,
     Unsupported,
 )
+from streamfw.limit import Rates
 from streamfw.marks import Marks
 from streamfw.message import Message, Outgoing
 from streamfw.outcome import ACK, RELEASE, Ack, DeadLetter, Drop, Retry
@@ -268,6 +269,17 @@ class MemoryConnection(Connection):
     ) -> bool:
         self.require_open()
         return self._store.reschedule(name, self._store.chosen(name, message_id, unique_key), delay)
+
+    async def rates(self) -> Rates:
+        self.require_open()
+        return self._store.rates
+
+    async def define_schedule(self, schedule: str, rule: str, now: float) -> str | None:
+        last, earlier = await self.fired(schedule, now), self._store.rules.setdefault(schedule, rule)
+        if earlier == rule:
+            return None
+        self._store.rules[schedule], self._store.schedules[schedule] = rule, max(last, now)
+        return earlier
 
     async def fired(self, schedule: str, now: float) -> float:
         self.require_open()
