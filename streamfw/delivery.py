@@ -39,6 +39,11 @@ class Delivery(Message, gc=False, kw_only=True):
         """Return the body for a dead letter. A source with records of its own makes bytes of them."""
         return self.body
 
+    def id_is_position(self) -> bool:
+        """Return True if the source has made the id, as ``name-..-number``, from a position that another message can
+        have after the log was created again. The inbox then also compares time and content."""
+        return False
+
     def origin_headers(self) -> Mapping[str, str]:
         """Return headers for its dead letter with its exact origin, such as partition and offset. None by default."""
         return {}

@@ -9,11 +9,39 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from streamfw.broker import UnitOfWork
 
-__all__ = ["Marks", "owner_name"]
+__all__ = ["MarkId", "Marks", "owner_name"]
+
+
+class MarkId(str):
+    """A message id with the facts that tell its uses apart. Its text is unique among the messages of one subscriber.
+
+    A store has one mark per consumer and `message_id`, with a set of tags. Marking adds `tag` and `content`. A message
+    is handled if the mark has its `tag` or its `copy_of`. A mark without tags is from an earlier release, and counts
+    for every message, except one that was `published` later. `keep`: seconds until the mark may be removed.
+    """
+
+    message_id: str
+    tag: int = 0
+    content: int | None = None
+    copy_of: int | None = None
+    published: float = 0.0
+    keep: float | None = None
+
+    @classmethod
+    def of(cls, identity: str) -> MarkId:
+        """Return a plain id as a `MarkId`."""
+        if isinstance(identity, MarkId):
+            return identity
+        made = cls(identity)
+        made.message_id = identity
+        return made
 
 
 class Marks(ABC):
     """Marks of messages by consumer and message id. A *claim* is a mark of unfinished work, which expires."""
+
+    tagged: bool = False
+    """True if the store understands `MarkId`. Others get plain message ids."""
 
     @abstractmethod
     async def add(self, consumer: str, ids: Sequence[str], unit: UnitOfWork | None = None) -> Collection[str]:
@@ -52,6 +80,11 @@ class Marks(ABC):
     @abstractmethod
     async def prune(self, age: float, limit: int) -> int:
         """Remove at most `limit` marks that are older than `age` seconds. Return their number."""
+
+    async def expire(self, consumers: Collection[str], age: float, limit: int) -> int:
+        """Remove marks whose `MarkId.keep` is over, and those of `consumers` that have none and are older than `age`
+        seconds: at most `limit` of each kind. Return their number."""
+        return await self.prune(age, limit)
 
 
 def owner_name(owner: str) -> str:

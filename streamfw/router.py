@@ -12,7 +12,7 @@ A router may include others. Prefixes and middleware add up from the outside in.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TypeVar, Unpack
 
 import msgspec
@@ -74,7 +74,8 @@ class Router:
 def _joined(outer: Mapping[str, Any], inner: Mapping[str, Any]) -> dict[str, Any]:
     joined = {**outer, **inner}
     if outer.get("middleware") and inner.get("middleware"):
-        joined["middleware"] = [*outer["middleware"], *inner["middleware"]]
+        wrong = [one for one in (outer["middleware"], inner["middleware"]) if not isinstance(one, Iterable)]
+        joined["middleware"] = wrong[0] if wrong else [*outer["middleware"], *inner["middleware"]]  # reported at build
     return joined
 
 

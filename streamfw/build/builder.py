@@ -24,6 +24,7 @@ from streamfw.errors import BuildError, ConfigError, StreamError, located
 from streamfw.functions import location_of, name_of, place_of
 from streamfw.lifespan import may_yield
 from streamfw.limit import limits_of
+from streamfw.memory.broker import MemoryBroker
 from streamfw.middleware import Call, Middleware, compose, compose_batch
 from streamfw.observe.logs import SubscriberLog
 from streamfw.observe.tracing import BrokerFacts, SubscriberFacts
@@ -41,7 +42,15 @@ from streamfw.scheduling.scheduler import Scheduled, Scheduler
 
 from .brokers import make_brokers
 from .built import AppDeclaration, Built, BuiltSubscriber, subscriptions_at
-from .components import component_mistakes, components_among, publish_layers, telling
+from .components import (
+    component_mistakes,
+    components_among,
+    each_inbox_once,
+    handler_layers,
+    misplaced,
+    publish_layers,
+    telling,
+)
 from .declaration_checks import codec_mistake, middleware_mistakes, option_mistakes
 from .honoured import unhonoured
 from .outbox_use import OutboxUse
@@ -76,6 +85,10 @@ class Builder:
     def build(self, declared: Sequence[Declaration], publishers: Sequence[Publisher[Any]]) -> Built:
         """Build the app. Raises one `ExceptionGroup` of `BuildError` and `ConfigError`."""
         self._brokers = self._outbox.brokers = make_brokers(self._settings, self._given, self._errors)
+        used = components_among(self._middleware, self._publish_middleware, *(d.middleware for d in declared))
+        for mistake in misplaced(self._components, used):
+            self.wrong("components", mistake)
+        self._components = components_among(self._components)
         self._check_app()
         for name, broker in self._brokers.items():
             self._publish_paths[name] = PublishPath(
@@ -141,13 +154,7 @@ class Builder:
         """Find the components, also among the middleware, and let each of them check itself."""
         layers = [layer for d in declared for layer in (d.middleware if isinstance(d.middleware, Sequence) else ())]
         components = components_among(self._components, self._middleware, self._publish_middleware, layers)
-        users = [
-            (
-                _user(one.declaration, one.subscription, one.capabilities),
-                [*self._middleware_of(one.declaration), *one.compiled.components],
-            )
-            for one in subscribers
-        ]
+        users = [(one.using, [*one.using.middleware, *one.compiled.components]) for one in subscribers]
         for name, mistake in component_mistakes(components, users, self._publish_middleware, self._brokers):
             self.wrong(name, mistake)
         return [*components, Scheduler(self._schedules)] if self._schedules else components
@@ -313,6 +320,13 @@ class Builder:
             return None
         if compiled.uses_unit and not d.transactional:
             self._wrong(d, "it takes the delivery's transaction, which needs transactional=True")
+        store = self._brokers.get(d.transactional) if isinstance(d.transactional, str) else None
+        if compiled.uses_unit and isinstance(store, MemoryBroker) and getattr(store, "transaction", None) is None:
+            self._wrong(
+                d,
+                f"transactional={d.transactional!r}: memory has no connection for its handler; say what it gets, "
+                "TestApp(app, transaction=a function that gives an async context manager), or use Postgres (live=True)",
+            )
         self._check_states(d, compiled)
         for parameter, (target, _) in compiled.publishers.items():
             publisher = _publisher(target, d)
@@ -351,17 +365,19 @@ class Builder:
 
     def _middleware_of(self, d: Declaration) -> Sequence[Middleware]:
         """Return the declared middleware of a subscriber. That of the app is for the user's handlers only."""
-        return d.middleware if d.handler in self._internal else (*self._middleware, *d.middleware)
+        return d.middleware if d.handler in self._internal else each_inbox_once((*self._middleware, *d.middleware))
 
-    def _layers(self, d: Declaration, subscription: Subscription, capabilities: Capabilities) -> list[Middleware]:
-        """Return the middleware of a subscriber. Components among it may have one for each subscriber."""
-        user = _user(d, subscription, capabilities)
-        layers: list[Middleware] = []
-        for layer in self._middleware_of(d):
-            given: object = layer
-            own = given.for_subscriber(user) if isinstance(given, Component) else None
-            layers.append(layer if own is None else own)
-        return layers
+    def _user(self, d: Declaration, subscription: Subscription, capabilities: Capabilities) -> UsingSubscriber:
+        """Return a subscriber as components see it."""
+        return UsingSubscriber(
+            where=d.where,
+            broker=d.broker,
+            subscription=subscription,
+            capabilities=capabilities,
+            store=d.broker if d.transactional is True else d.transactional or None,
+            app=self._settings.name,
+            middleware=tuple(self._middleware_of(d)),
+        )
 
     def _in_transaction(self, d: Declaration, call: Call, source: Callable[[], Source]) -> Call:
         """Return `call` in its transaction, if it has one: that of its message, or one of a store."""
@@ -396,7 +412,8 @@ class Builder:
             answer = answering(self._publish_paths[d.broker].reply, patterns, d.where)
             call = replying(call, answer) if compiled.returns_value else call
             compiled.names["_answer"] = answer  # used if the handler returns nothing
-        layers = self._layers(d, subscription, capabilities)
+        using = self._user(d, subscription, capabilities)
+        layers = handler_layers(self._middleware_of(d), using)
         call = (compose if d.batch is None else compose_batch)(call, layers)
         if d.task_per_message:
             call = in_a_task(call)
@@ -433,6 +450,7 @@ class Builder:
             capabilities=capabilities,
             compiled=compiled,
             make_plan=make_plan,
+            using=using,
             durations=durations,
         )
 
@@ -460,17 +478,6 @@ class Builder:
                     f"message would reach one of them by chance: give one a {own} of its own",
                 )
             seen.setdefault(key, d)
-
-
-def _user(d: Declaration, subscription: Subscription, capabilities: Capabilities) -> UsingSubscriber:
-    """Return a subscriber as components see it."""
-    return UsingSubscriber(
-        where=d.where,
-        broker=d.broker,
-        subscription=subscription,
-        capabilities=capabilities,
-        store=d.broker if d.transactional is True else d.transactional or None,
-    )
 
 
 def _publisher(target: str | PublishTarget, d: Declaration) -> Publisher[Any]:

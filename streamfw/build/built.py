@@ -9,7 +9,7 @@ import msgspec
 
 from streamfw.broker import Broker, Capabilities, Connection, Source, Subscription
 from streamfw.codec import Codec
-from streamfw.component import Component
+from streamfw.component import Component, UsingSubscriber
 from streamfw.config.settings import Settings
 from streamfw.declaration import Declaration
 from streamfw.middleware import Middleware, PublishMiddleware
@@ -62,6 +62,7 @@ class BuiltSubscriber(msgspec.Struct, kw_only=True):
     capabilities: Capabilities
     compiled: Compiled
     make_plan: Callable[[Callable[[], Source]], Plan]
+    using: UsingSubscriber
     durations: Histogram | None = None
     pump: Any = None
     paused: bool = False

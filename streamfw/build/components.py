@@ -6,11 +6,21 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from streamfw.broker import Broker
 from streamfw.component import Component, ComponentUse, UsingSubscriber
+from streamfw.inbox import Inbox
 from streamfw.message import Message
-from streamfw.middleware import PublishMiddleware
+from streamfw.middleware import Middleware, PublishMiddleware
+from streamfw.outbox.tracked import Tracked
 from streamfw.outcome import DeadLetter, Drop, Outcome
 
-__all__ = ["component_mistakes", "components_among", "publish_layers", "telling"]
+__all__ = [
+    "component_mistakes",
+    "components_among",
+    "each_inbox_once",
+    "handler_layers",
+    "misplaced",
+    "publish_layers",
+    "telling",
+]
 
 Told = Callable[[Message, BaseException | None, Outcome, bool], None]
 
@@ -40,6 +50,33 @@ def component_mistakes(
         )
         for mistake in component.check(use):
             yield component.describe(), mistake
+
+
+def misplaced(components: Sequence[object], middleware: Sequence[Component]) -> Iterator[str]:
+    """Yield a mistake for each entry of ``components=`` that would do nothing there."""
+    for one in components:
+        if isinstance(one, type):
+            yield f"{one.__name__} is a class, and an instance is needed: write {one.__name__}(..)"
+        elif not isinstance(one, Component):
+            yield f"{one!r} is not a Component"
+        elif isinstance(one, Inbox | Tracked) and one not in middleware:
+            name = type(one).__name__
+            yield f"{name} is middleware, and sees no message here: write middleware=[{name}(..)]"
+
+
+def each_inbox_once(layers: Sequence[Middleware]) -> list[Middleware]:
+    """Return `layers` with a repeated inbox in its first place only. It would take its own marks for duplicates."""
+    return [one for place, one in enumerate(layers) if not (isinstance(one, Inbox) and one in layers[:place])]
+
+
+def handler_layers(middleware: Sequence[Middleware], user: UsingSubscriber) -> list[Middleware]:
+    """Return the middleware of a subscriber. Components among it may have one for each subscriber."""
+    layers: list[Middleware] = []
+    for layer in middleware:
+        given: object = layer
+        own = given.for_subscriber(user) if isinstance(given, Component) else None
+        layers.append(layer if own is None else own)
+    return layers
 
 
 def publish_layers(middleware: Sequence[PublishMiddleware], broker: str) -> list[PublishMiddleware]:

@@ -156,11 +156,13 @@ def codec_mistake(codec: object) -> str | None:
 def middleware_mistakes(middleware: object) -> Iterable[str]:
     """Return the mistakes in a list of middleware."""
     if not isinstance(middleware, Sequence) or isinstance(middleware, str):
-        yield f"{middleware!r} is not a list of middleware"
+        yield f"{middleware!r} is not a list of middleware: put it in brackets"
         return
     for layer in middleware:
         if not callable(layer):
             yield f"{layer!r} is not a function"
+        elif isinstance(layer, type) and not hasattr(layer, "__await__"):
+            yield f"{layer.__name__} is a class, and an instance is needed: write {layer.__name__}(..)"
         elif not _takes_two(layer):
             yield f"{getattr(layer, '__qualname__', layer)} does not take (message, call_next)"
 

@@ -3,6 +3,8 @@ broker."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import typer
 
 from streamfw.app import App
@@ -10,6 +12,7 @@ from streamfw.broker import Broker, Capabilities
 from streamfw.build.built import Built, BuiltSubscriber, subscriptions_at
 from streamfw.config.brokers import make_broker, options_for
 from streamfw.errors import StreamError, redact
+from streamfw.inbox import Inbox
 from streamfw.limit import limits_of
 from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.guarantees import guarantees
@@ -93,16 +96,25 @@ def _broker(name: str, broker: Broker) -> str:
 # -- guarantees
 
 
+def _own_guarantees(one: BuiltSubscriber) -> Iterator[tuple[str, str]]:
+    """Yield the guarantees that a subscriber has from a store, beside those of its broker."""
+    if isinstance(store := one.declaration.transactional, str):
+        yield "transactions", f"in {store!r}: the handler's writes are committed first, then its message is settled"
+    inboxes = [layer.guarantee(one.using) for layer in one.using.middleware if isinstance(layer, Inbox)]
+    if inboxes:
+        yield "inbox", "; ".join(filter(None, inboxes))
+
+
 def _show_guarantees(built: Built) -> None:
-    groups: dict[tuple[str, Capabilities], list[BuiltSubscriber]] = {}
+    groups: dict[tuple[str, Capabilities, tuple[tuple[str, str], ...]], list[BuiltSubscriber]] = {}
     for one in built.subscribers:
-        groups.setdefault((one.broker, one.capabilities), []).append(one)
-    for (name, capabilities), subscribers in groups.items():
+        groups.setdefault((one.broker, one.capabilities, tuple(_own_guarantees(one))), []).append(one)
+    for (name, capabilities, own), subscribers in groups.items():
         broker = built.brokers[name]
         say(f"\nGuarantees on {_broker(name, broker)} for {', '.join(handler_of(one) for one in subscribers)}", "bold")
         shown = table("", "")
         shown.show_header = False
-        for what, words in guarantees(capabilities, isinstance(broker, MemoryBroker)):
+        for what, words in dict([*guarantees(capabilities, isinstance(broker, MemoryBroker)), *own]).items():
             shown.add_row(what, words)
         console().print(shown)
     for name, broker in built.brokers.items():

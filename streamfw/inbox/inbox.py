@@ -12,6 +12,9 @@ Theory of operation
         claim           A claim is written before the handler, and becomes a mark afterwards. So no two processes work
                         on one message at the same time. A claim expires if its process dies.
 
+    In a transaction, `done` and `claim` write their mark after the commit. Within one process, copies of a message take
+    turns in every mode.
+
     Marks are removed after `keep`. A message that comes again later counts as new.
 
     While the store cannot be reached, no handler begins, and no attempt is counted. Handlers that have succeeded wait
@@ -22,19 +25,28 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
+import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any, Final, Literal, TypeAlias, TypeVar
+from typing import Any, Final, Literal, TypeAlias, TypeVar, cast
 
+import msgspec
+
+from streamfw.broker import Health, UnitOfWork
+from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import Component, ComponentUse, RunningApp, UsingSubscriber
 from streamfw.errors import BrokerError, BrokerRefused
-from streamfw.marks import Marks, owner_name
+from streamfw.marks import MarkId, Marks, owner_name
 from streamfw.message import Message, MessageBatch
 from streamfw.middleware import Middleware, Next
-from streamfw.outcome import Retry
+from streamfw.outcome import ACK, Retry
+from streamfw.unit_of_work import after_commit
 
+from .identity import Scope
 from .successes import noting_successes
 
 __all__ = ["Inbox", "InboxMode"]
@@ -45,7 +57,27 @@ InboxMode: TypeAlias = Literal["transactional", "done", "claim"]
 _PRUNE: Final = 5.0  # seconds between two removals of old marks
 _BUSY: Final = 1.0  # seconds until a message is tried again that another handler of this process works on
 _MORE: Final = 0.1  # the same, while there are more of them
+_LONGEST: Final = timedelta(days=2_000_000)  # Postgres has no earlier dates
 _STEP: Final = 2_000  # marks that one statement removes at most, so that it never blocks a handler for long
+_NO_ID: Final = (
+    "%s: a message has no id, so the inbox handles it and others like it every time: let the publisher set a message "
+    "id, or give Inbox(key=) a function that identifies them"
+)
+_GUARANTEES: Final = {
+    "transactional": "effects in that database happen once",
+    "done": "a handled message is not handled again, unless the process dies before its mark",
+    "claim": "one process at a time handles a message, and again only if it dies before its mark",
+}
+
+
+class _Turn(msgspec.Struct):
+    """The messages of one call of a handler."""
+
+    consumer: str
+    keys: set[tuple[str, str]]
+    ended: asyncio.Event
+    claimed: set[str] = set()
+    done: list[str] = []
 
 
 class Inbox(Component):
@@ -55,11 +87,12 @@ class Inbox(Component):
     - `mode`: see above. By default ``"transactional"`` for subscribers that run in a transaction of the store, and
       ``"done"`` for others.
     - `key`: returns the identity of a message, for example from a header of another system (default: its message id).
-      None: the message is always handled.
+      None or empty: the message is always handled.
     - `keep`: how long marks are kept. It must be longer than the time after which a message may come again.
     - `lease`: seconds until a claim of a dead process expires. It is renewed while handlers run.
     - `owner`: a name that this process keeps when it restarts, such as that of its pod in a StatefulSet. Then it takes
       over its own claims at once. With ``--workers``, each process needs a name of its own.
+    - `scope`: apps with the same scope share their marks (default: the name of the app).
     """
 
     name = "inbox"
@@ -73,10 +106,16 @@ class Inbox(Component):
         keep: timedelta = timedelta(days=7),
         lease: float = 60.0,
         owner: str | None = None,
+        scope: str | None = None,
     ) -> None:
         self._store, self._mode, self._key, self._keep, self._lease = store, mode, key, keep, lease
         self._owner = f"{os.getpid()}-{os.urandom(6).hex()}" + (f"/{owner}" if owner else "")
-        self._working: set[tuple[str, str]] = set()  # what handlers of this process have claimed
+        self._scope = scope
+        self._consumers: set[str] = set()
+        self._working: dict[tuple[str, str], asyncio.Event] = {}  # messages in handlers; set when they have ended
+        self._renewals: list[asyncio.Task[None]] = []
+        self._trouble = Trouble(logger, f"using the inbox in {store!r}")
+        self._tagged = False
         self._stopped = 0
         self._replaced: BrokerRefused | None = None
         self._ending = asyncio.Event()
@@ -94,8 +133,19 @@ class Inbox(Component):
         mode: object = self._mode
         if mode not in (None, "transactional", "done", "claim"):
             yield f"mode={self._mode!r}: transactional, done or claim is needed"
+        keep: object = self._keep
+        if not isinstance(keep, timedelta) or not timedelta(0) <= keep <= _LONGEST:
+            yield f"keep={keep!r}: a timedelta of 0 to 2,000,000 days is needed, as in keep=timedelta(days=7)"
+        lease: object = self._lease
+        if not isinstance(lease, int | float) or not 0 < lease < 10**9:
+            yield f"lease={lease!r}: seconds are needed, more than 0"
+        key: object = self._key
+        if not callable(key):
+            yield f"key={key!r}: a function is needed, as in key=lambda message: message.headers.get('id')"
+        if use.publishes:
+            yield "it is for handlers, not for publishes: write middleware=[Inbox(..)]"
         for one in use.subscribers:
-            if self._mode == "transactional" and one.store != self._store:
+            if self.mode_of(one) == "transactional" and one.store != self._store:
                 how = "True" if one.broker == self._store else repr(self._store)
                 yield f"mode='transactional': {one.where} does not run in a transaction of it: transactional={how}"
 
@@ -103,34 +153,50 @@ class Inbox(Component):
         """See `Component.begin`."""
         self._replaced = None
         self._marks = app.connection(self._store).marks()
+        self._tagged = self._marks.tagged
+        await self._marks.known("", [""])  # a missing migration ends the start, and fails no message
+        self._trouble.worked()
         if owner_name(self._owner):
             await self._marks.own(self._owner)
         self._ending = asyncio.Event()
+        if self._mode == "claim":
+            self._renewals.append(asyncio.create_task(self._renew(), name="streamfw inbox renewal"))
 
     async def run(self) -> None:
-        """Renew claims, and remove old marks."""
-        loop = asyncio.get_running_loop()
-        prune_at, renew_at = loop.time() + _PRUNE, loop.time() + self._lease / 3
-        while not self._ending.is_set():
+        """Remove old marks. That also finds out that the store is away, or back, while no message comes."""
+        pause = _PRUNE
+        while not await _within(pause, self._ending):
             try:
-                async with asyncio.timeout_at(min(prune_at, renew_at)):
-                    await self._ending.wait()
-            except TimeoutError:
-                pass
-            try:
-                if loop.time() >= renew_at:
-                    renew_at = loop.time() + self._lease / 3
-                    await self._marks.renew(self._owner, self._lease, self._working)
-                if loop.time() >= prune_at:
-                    prune_at = loop.time() + _PRUNE
-                    if await self._marks.prune(self._keep.total_seconds(), _STEP) == _STEP:
-                        prune_at = loop.time() + _MORE
+                removed = await self._watched(self._marks.expire(self._consumers, self._keep.total_seconds(), _STEP))
+                pause = _MORE if removed >= _STEP else _PRUNE
             except BrokerError as error:
                 if not error.transient:
                     raise
-                logger.warning("inbox: %s; trying again", error)
+                pause = _BUSY
         if self._replaced is not None:
             raise self._replaced
+
+    async def _renew(self) -> None:
+        """Renew claims until `close`, because handlers run on during a drain."""
+        while True:
+            await asyncio.sleep(self._lease / 3)
+            if self._working:
+                try:
+                    await self._marks.renew(self._owner, self._lease, list(self._working))
+                except BrokerError as error:
+                    self._trouble.failed(error)
+
+    async def close(self) -> None:
+        """See `Component.close`."""
+        if self._renewals:
+            renewal = self._renewals.pop()
+            renewal.cancel()
+            await asyncio.wait([renewal])
+
+    def health(self) -> Health:
+        """Fail while the store cannot be reached."""
+        text = self._trouble.text
+        return Health(text is None, text or "")
 
     def stop(self) -> None:
         """See `Component.stop`."""
@@ -146,48 +212,93 @@ class Inbox(Component):
         """Never called, because each subscriber has its own; see `for_subscriber`."""
         raise NotImplementedError("an Inbox is middleware of an App or of a subscriber")
 
+    def mode_of(self, subscriber: UsingSubscriber) -> InboxMode | None:
+        """Return the mode for a subscriber. None if an inbox further in has the same store and key: it takes over,
+        because it would mistake the marks of this one for duplicates."""
+        for one in _inside(self, subscriber):
+            if isinstance(one, Inbox) and (one._store, one._key) == (self._store, self._key):
+                return None
+        return self._mode or ("transactional" if subscriber.store == self._store else "done")
+
+    def guarantee(self, subscriber: UsingSubscriber) -> str | None:
+        """Describe what it does for a subscriber."""
+        mode = self.mode_of(subscriber)
+        keep = str(self._keep).removesuffix(", 0:00:00")
+        return mode and f"mode {mode}, in {self._store!r}, kept for {keep}: {_GUARANTEES[mode]}"
+
     def for_subscriber(self, subscriber: UsingSubscriber) -> Middleware:
         """Return the middleware of one subscriber."""
+        mode, keep = self.mode_of(subscriber), cast(object, self._keep)
+        if mode is None or not isinstance(keep, timedelta):  # `check` reports mistakes
+            return lambda message, call_next: call_next(message)
         subscription = subscriber.subscription
         consumer = f"{subscription.group}/{subscription.name}"
-        mode = self._mode or ("transactional" if subscriber.store == self._store else "done")
-        ways = {"transactional": self._in_transaction, "claim": self._claiming}
-        way = ways.get(mode, self._after)  # `check` reports an unknown mode
+        self._consumers.add(consumer)
+        scope = Scope(self._scope or subscriber.app, subscriber.broker, keep.total_seconds())
+        inner = [one for one in _inside(self, subscriber) if isinstance(one, Component)]
+        patience = min(_BUSY, (subscription.timeout or math.inf) / 10)
+        warned = False
+
+        def identify(message: Message) -> str | None:
+            nonlocal warned
+            identity = self._key(message)
+            if identity == "" and not warned:
+                warned = True
+                logger.warning(_NO_ID, subscriber.where)
+            if identity is None or identity == "":
+                return None
+            return scope.mark_id(identity, message) if self._tagged else identity
 
         async def once(message: Any, call_next: Next) -> object:
             messages = message.messages if isinstance(message, MessageBatch) else [message]
-            return await way(consumer, message, [self._key(one) for one in messages], call_next)
+            ids = [identify(one) for one in messages]
+            if not (present := _present(ids)):
+                return await call_next(message)
+            turn = await self._take_turn(consumer, present, patience)
+            try:
+                duplicates = _repeated(ids, await self._new(mode, turn, present, message.unit))
+                call = partial(self._pass_on, message, duplicates, call_next)
+                if inner:  # a second copy in this batch is left out, because the first one may still fail
+                    for place in duplicates:
+                        if ids.index(ids[place]) == place:
+                            await after_commit(partial(_tell, inner, messages[place]))
+                return await noting_successes(message, ids, duplicates, turn.done, call)
+            finally:
+                if turn.done:
+                    await after_commit(partial(self._end, mode, turn, turn.done), partial(self._end, mode, turn, ()))
+                else:
+                    await self._end(mode, turn, ())
 
         return once
 
-    async def _in_transaction(self, consumer: str, message: Any, ids: list[str | None], call_next: Next) -> object:
-        new = set(await _asked(self._marks.add(consumer, _present(ids), message.unit)))
-        return await self._pass_on(message, _repeated(ids, new), call_next)
+    async def _take_turn(self, consumer: str, ids: Sequence[str], patience: float) -> _Turn:
+        """Wait until no other handler of this process has these messages, or defer them after `patience` seconds."""
+        keys = {(consumer, MarkId.of(one).message_id) for one in ids}
+        while busy := self._working.keys() & keys:
+            began = time.monotonic()
+            if not await _within(patience, self._working[busy.pop()]):
+                raise Retry(after=_BUSY, counted=False)
+            patience -= time.monotonic() - began
+        turn = _Turn(consumer, keys, asyncio.Event())
+        self._working.update(dict.fromkeys(keys, turn.ended))
+        return turn
 
-    async def _after(self, consumer: str, message: Any, ids: list[str | None], call_next: Next) -> object:
-        known = set(await _asked(self._marks.known(consumer, _present(ids))))
-        duplicates = _repeated(ids, set(_present(ids)) - known)
-        done: list[str] = []
+    async def _new(self, mode: InboxMode, turn: _Turn, ids: Sequence[str], unit: UnitOfWork | None) -> set[str]:
+        """Return the messages to handle. If the store cannot be reached, they are deferred without an attempt."""
         try:
-            call = partial(self._pass_on, message, duplicates, call_next)
-            return await noting_successes(message, ids, duplicates, done, call)
-        finally:
-            if done:
-                await _written(lambda: self._marks.add(consumer, done))
+            if mode == "transactional":  # not watched: a serialization failure is no outage
+                return set(await self._marks.add(turn.consumer, ids, unit))
+            if mode == "claim":
+                return await self._claim(turn, ids)
+            return set(ids).difference(await self._watched(self._marks.known(turn.consumer, ids)))
+        except BrokerError as error:
+            if not error.transient:
+                raise
+            raise Retry(after=_BUSY, counted=False) from error
 
-    async def _claiming(self, consumer: str, message: Any, ids: list[str | None], call_next: Next) -> object:
-        wanted = {(consumer, one) for one in _present(ids)}
-        if wanted & self._working:
-            raise Retry(after=_BUSY, counted=False)
-        self._working |= wanted
+    async def _claim(self, turn: _Turn, ids: Sequence[str]) -> set[str]:
         try:
-            return await self._claimed(consumer, message, ids, call_next)
-        finally:
-            self._working -= wanted
-
-    async def _claimed(self, consumer: str, message: Any, ids: list[str | None], call_next: Next) -> object:
-        try:
-            taken = await _asked(self._marks.claim(consumer, _present(ids), self._owner, self._lease))
+            taken = await self._watched(self._marks.claim(turn.consumer, ids, self._owner, self._lease))
         except BrokerRefused as error:
             if not owner_name(self._owner):
                 raise
@@ -195,22 +306,28 @@ class Inbox(Component):
             self._replaced = error
             self._ending.set()
             raise Retry(after=self._lease, counted=False) from error
-        ours = [one for one in _present(ids) if one not in taken]
-        done: list[str] = []
+        turn.claimed = set(ids).difference(taken)
+        if waiting := [seconds for seconds in taken.values() if seconds]:
+            # Another process works on it. This is no failure, so it counts no attempt. A new claim is probably
+            # finished soon.
+            left = min(waiting)
+            raise Retry(after=min(left + 0.05, max(_BUSY, self._lease - left)), counted=False)
+        return turn.claimed
+
+    async def _end(self, mode: InboxMode, turn: _Turn, done: Sequence[str]) -> None:
+        """Mark the messages in `done`, and give up the others."""
         try:
-            if waiting := [seconds for seconds in taken.values() if seconds]:
-                # Another process works on it. This is no failure, so it counts no attempt. A new claim is probably
-                # finished soon.
-                left = min(waiting)
-                raise Retry(after=min(left + 0.05, max(_BUSY, self._lease - left)), counted=False)
-            duplicates = _repeated(ids, set(ours))
-            call = partial(self._pass_on, message, duplicates, call_next)
-            return await noting_successes(message, ids, duplicates, done, call)
+            if done and mode == "claim":
+                await self._written(lambda: self._marks.finish(turn.consumer, done, self._owner))
+            elif done and mode == "done":
+                await self._written(lambda: self._marks.add(turn.consumer, done))
+            if failed := sorted(turn.claimed.difference(done)):
+                with suppress(BrokerError):  # the claims expire, and the handler's own outcome counts
+                    await self._watched(self._marks.release(turn.consumer, failed, self._owner))
         finally:
-            if done:
-                await _written(lambda: self._marks.finish(consumer, done, self._owner))
-            if failed := sorted(set(ours) - set(done)):
-                await self._marks.release(consumer, failed, self._owner)
+            for key in turn.keys:
+                del self._working[key]
+            turn.ended.set()
 
     async def _pass_on(self, message: Any, duplicates: Sequence[int], call_next: Next) -> object:
         """Call the handler without the duplicates."""
@@ -221,27 +338,45 @@ class Inbox(Component):
             return await call_next(message.without(duplicates))
         return None
 
-
-async def _asked(answer: Awaitable[T]) -> T:
-    """Return what the store answers. If it cannot be reached, the message is tried again, and no attempt is counted."""
-    try:
-        return await answer
-    except BrokerError as error:
-        if not error.transient:
-            raise
-        raise Retry(after=_BUSY, counted=False) from error
-
-
-async def _written(write: Callable[[], Awaitable[object]]) -> None:
-    """Write marks of handled messages. While the store cannot be reached, try again, or they would be handled again."""
-    while True:
+    async def _watched(self, answer: Awaitable[T]) -> T:
+        """Return what the store answers, and note for `health` whether it did."""
         try:
-            await write()
-            return
+            result = await answer
         except BrokerError as error:
-            if not error.transient:
-                raise
-            await asyncio.sleep(_BUSY)
+            if error.transient:
+                self._trouble.failed(error)
+            raise
+        self._trouble.worked()
+        return result
+
+    async def _written(self, write: Callable[[], Awaitable[object]]) -> None:
+        """Write marks of handled messages. While the store is away, try again, or they would be handled again."""
+        while True:
+            try:
+                await self._watched(write())
+                return
+            except BrokerError as error:
+                if not error.transient:
+                    raise
+                await asyncio.sleep(_BUSY)
+
+
+async def _within(seconds: float, event: asyncio.Event) -> bool:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
+    return event.is_set()
+
+
+def _inside(inbox: Inbox, subscriber: UsingSubscriber) -> Sequence[object]:
+    """Return the middleware between an inbox and the handler."""
+    layers = subscriber.middleware
+    return layers[layers.index(inbox) + 1 :] if inbox in layers else ()
+
+
+def _tell(components: Sequence[Component], duplicate: Message) -> None:
+    for component in components:
+        component.message_ended(duplicate, ACK)
 
 
 def _present(ids: Sequence[str | None]) -> list[str]:

@@ -43,11 +43,11 @@ class MemoryTransaction(UnitOfWork):
         """See `UnitOfWork.finish`."""
         self._over = True
         if isinstance(outcome, Ack):
-            for effect in self._effects:
-                effect()
             for error in await self._publisher.publish(self._published) if self._published else ():
                 if error is not None:
                     raise BrokerUnavailable(f"publishing at the end of a transaction: {error}") from error
+            for effect in self._effects:
+                effect()
 
     def end(self) -> None:
         """Refuse later publishes."""

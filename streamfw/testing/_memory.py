@@ -11,7 +11,6 @@ import copy
 import logging
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Any
 
 import msgspec
 
@@ -68,8 +67,6 @@ class RoutedStore(Store):
 
 class StandIn(MemoryBroker):
     """A memory broker instead of the broker `name`. `clock` measures its delays."""
-
-    capabilities = msgspec.structs.replace(MemoryBroker.capabilities, publishing_transactions=True)
 
     def __init__(self, name: str, clock: Callable[[], float] | None, transaction: TransactionFactory | None) -> None:
         super().__init__()
@@ -144,10 +141,9 @@ class StandInConnection(MemoryConnection):
                 unit = MemoryTransaction(self, connection)
                 finished = False
 
-                async def note(outcome: Outcome, finish: Any = unit.finish) -> None:
+                async def note(outcome: Outcome) -> None:
                     nonlocal finished
                     finished = isinstance(outcome, Ack)
-                    await finish(outcome)
 
                 unit.finish = note  # type: ignore[method-assign]
                 try:
@@ -158,6 +154,8 @@ class StandInConnection(MemoryConnection):
                     raise _RollBack
         except _RollBack:
             return
+        if finished:  # only now, because the test's commit may fail
+            await MemoryTransaction.finish(unit, ACK)
 
 
 class _StandInSource(Source):
@@ -213,6 +211,8 @@ class _StandInSource(Source):
             raise failure  # the transaction swallowed the handler's error
         # It is committed. Not earlier, because a message whose commit failed is retried.
         if unit.finished:
+            for effect in unit.effects:
+                effect()
             for refused in filter(None, await self._connection.publish(unit.published) if unit.published else ()):
                 logger.warning("%s", refused)
             for lost in await self._inner.settle([Settlement(delivery, ACK) for delivery in deliveries]):
@@ -231,7 +231,11 @@ class _Unit(UnitOfWork):
     def __init__(self, deliveries: Sequence[Delivery], connection: object, publisher: Connection) -> None:
         self._deliveries, self.connection, self._publisher = deliveries, connection, publisher
         self.published: list[Outgoing] = []
+        self.effects: list[Callable[[], None]] = []
         self.finished = self.over = False
+
+    def at_commit(self, effect: Callable[[], None]) -> None:
+        self.effects.append(effect)
 
     def belongs_to(self, connection: Connection) -> bool:
         return connection is self._publisher

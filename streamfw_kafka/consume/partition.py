@@ -195,6 +195,10 @@ class KafkaDelivery(Delivery, gc=False, kw_only=True):
             """When the record was published, or appended if the topic says so, in seconds since 1970."""
             return self.published / 1000
 
+    def id_is_position(self) -> bool:
+        """See `Delivery.id_is_position`."""
+        return self.message_id == "-".join((self.name, *self.origin_headers().values()))
+
     def origin_headers(self) -> Mapping[str, str]:
         """See `Delivery.origin_headers`."""
         if self.place is not None:  # it came through the retry topic

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from typing import Any, TypeAlias
+from functools import partial
+from typing import TypeAlias
+
+from asyncpg import Record
 
 from streamfw.broker import UnitOfWork
 from streamfw.brokerkit.combining import Combined
 from streamfw.errors import BrokerRefused
-from streamfw.marks import Marks, owner_name
+from streamfw.marks import MarkId, Marks, owner_name
 from streamfw_postgres.errors import DRIVER_ERRORS, translated
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.schema.inbox import InboxStatements
@@ -18,6 +21,8 @@ __all__ = ["PostgresMarks"]
 
 Mark: TypeAlias = tuple[str, str]
 """A consumer and a message id."""
+Wanted: TypeAlias = tuple[str, str, int, int | None, int | None, float, float | None, str, float]
+"""One row of the parameters of `InboxStatements`."""
 
 
 class PostgresMarks(Marks):
@@ -26,36 +31,36 @@ class PostgresMarks(Marks):
     The statements of concurrent handlers are combined. Those in a handler's own transaction cannot be.
     """
 
+    tagged = True
+
     def __init__(self, role: DedicatedConnection, schema: str, ready: Callable[[], Awaitable[None]]) -> None:
         self._role, self._ready = role, ready
-        names = ("ADD", "KNOWN", "CLAIM", "FINISH", "RELEASE", "RENEW", "OWN", "PRUNE")
+        names = ("ADD", "KNOWN", "CLAIM", "FINISH", "RELEASE", "RENEW", "OWN", "PRUNE", "EXPIRE")
         self._sql = {name: placed(getattr(InboxStatements, name), schema) for name in names}
-        self._add = Combined[Mark, bool](self._added)
-        self._known = Combined[Mark, bool](self._are_known)
-        self._claim = Combined[tuple[str, str, str, float], "float | None"](self._are_taken)
-        self._finish = Combined[Mark, None](self._finished)
-        self._release = Combined[tuple[str, str, str], None](self._released)
+        self._add, self._known, self._claim, self._finish, self._release = (
+            Combined[Wanted, float | None](partial(_answers, role.fetch, self._sql[name])) for name in names[:5]
+        )
 
     async def add(self, consumer: str, ids: Sequence[str], unit: UnitOfWork | None = None) -> Collection[str]:
         """See `Marks.add`."""
         await self._ready()
         wanted = list(dict.fromkeys(ids))
         if unit is None:
-            added = await self._add([(consumer, one) for one in wanted])
-            return [one for one, new in zip(wanted, added, strict=True) if new]
-        if not hasattr(unit.connection, "fetch"):
+            added = await self._add(_rows(consumer, wanted))
+        elif not hasattr(unit.connection, "fetch"):
             raise BrokerRefused("the inbox cannot use this transaction: it is not one of this Postgres broker")
-        try:
-            rows = await unit.connection.fetch(self._sql["ADD"], [consumer] * len(wanted), wanted)
-        except DRIVER_ERRORS as error:
-            raise translated(error, "marking a message in the inbox") from error
-        return [row[1] for row in rows]
+        else:
+            try:
+                added = await _answers(unit.connection.fetch, self._sql["ADD"], _rows(consumer, wanted))
+            except DRIVER_ERRORS as error:
+                raise translated(error, "marking a message in the inbox") from error
+        return [one for one, new in zip(wanted, added, strict=True) if new]
 
     async def known(self, consumer: str, ids: Sequence[str]) -> Collection[str]:
         """See `Marks.known`."""
         await self._ready()
         wanted = list(dict.fromkeys(ids))
-        found = await self._known([(consumer, one) for one in wanted])
+        found = await self._known(_rows(consumer, wanted))
         return {one for one, known in zip(wanted, found, strict=True) if known}
 
     async def own(self, owner: str) -> None:
@@ -67,7 +72,7 @@ class PostgresMarks(Marks):
         """See `Marks.claim`."""
         await self._ready()
         wanted = list(dict.fromkeys(ids))
-        found = await self._claim([(consumer, one, owner, lease) for one in wanted])
+        found = await self._claim(_rows(consumer, wanted, owner, lease))
         taken = {one: seconds for one, seconds in zip(wanted, found, strict=True) if seconds is not None}
         if any(seconds < 0 for seconds in taken.values()):
             raise BrokerRefused(f"a newer process uses the inbox owner {owner_name(owner)!r}")
@@ -81,41 +86,37 @@ class PostgresMarks(Marks):
 
     async def finish(self, consumer: str, ids: Sequence[str], owner: str) -> None:
         """See `Marks.finish`."""
-        await self._finish([(consumer, one) for one in ids])
+        await self._finish(_rows(consumer, ids, owner))
 
     async def release(self, consumer: str, ids: Sequence[str], owner: str) -> None:
         """See `Marks.release`."""
-        await self._release([(consumer, one, owner) for one in ids])
+        await self._release(_rows(consumer, ids, owner))
 
     async def prune(self, age: float, limit: int) -> int:
         """See `Marks.prune`."""
         await self._ready()
         return await self._role.count(self._sql["PRUNE"], age, limit)
 
-    # -- combined statements
+    async def expire(self, consumers: Collection[str], age: float, limit: int) -> int:
+        """See `Marks.expire`."""
+        await self._ready()
+        return await self._role.count(self._sql["EXPIRE"], age, limit, list(consumers))
 
-    async def _fetch(self, name: str, items: Sequence[tuple[Any, ...]]) -> list[Any]:
-        """Execute a statement with one column per part of the items. Each item once, because a row changes only
-        once."""
-        columns = zip(*dict.fromkeys(items), strict=True)
-        return [tuple(row) for row in await self._role.fetch(self._sql[name], *map(list, columns))]
 
-    async def _added(self, marks: Sequence[Mark]) -> Sequence[bool]:
-        new = set(await self._fetch("ADD", marks))
-        return [mark in new for mark in marks]
+def _rows(consumer: str, ids: Sequence[str], owner: str = "", lease: float = 0.0) -> list[Wanted]:
+    return [
+        (consumer, one.message_id, one.tag, one.content, one.copy_of, one.published, one.keep, owner, lease)
+        for one in map(MarkId.of, ids)
+    ]
 
-    async def _are_known(self, marks: Sequence[Mark]) -> Sequence[bool]:
-        known = set(await self._fetch("KNOWN", marks))
-        return [mark in known for mark in marks]
 
-    async def _are_taken(self, claims: Sequence[tuple[str, str, str, float]]) -> Sequence[float | None]:
-        found = {(consumer, one): seconds for consumer, one, seconds in await self._fetch("CLAIM", claims)}
-        return [found[claim[:2]] for claim in claims]
-
-    async def _finished(self, marks: Sequence[Mark]) -> Sequence[None]:
-        await self._fetch("FINISH", marks)
-        return [None] * len(marks)
-
-    async def _released(self, claims: Sequence[tuple[str, str, str]]) -> Sequence[None]:
-        await self._fetch("RELEASE", claims)
-        return [None] * len(claims)
+async def _answers(
+    fetch: Callable[..., Awaitable[Sequence[Record]]], sql: str, rows: Sequence[Wanted]
+) -> Sequence[float | None]:
+    """Return the statement's answer for each row, or None. A statement can change a mark only once, so rows of the same
+    mark take turns."""
+    answers: dict[Wanted, float | None] = {}
+    while turn := {row[:2]: row for row in reversed(rows) if row not in answers}:
+        found = {(r[0], r[1]): r[2] for r in await fetch(sql, *map(list, zip(*turn.values(), strict=True)))}
+        answers.update((row, found.get(mark)) for mark, row in turn.items())
+    return [answers[row] for row in rows]

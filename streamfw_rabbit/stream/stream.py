@@ -274,6 +274,10 @@ class StreamDelivery(RabbitDelivery, gc=False, kw_only=True):
     offset: int
     reading: Reading
 
+    def id_is_position(self) -> bool:
+        """See `Delivery.id_is_position`."""
+        return not self.properties.message_id
+
     def origin_headers(self) -> Mapping[str, str]:
         """See `Delivery.origin_headers`."""
         return {ORIGIN_OFFSET: str(self.offset)}

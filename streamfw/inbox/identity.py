@@ -1,0 +1,51 @@
+"""Tells messages apart that have the same id.
+
+An id that a broker makes from a position returns when the topic or stream is created again. Such a message is known by
+its id, time and content. A copy of it, such as a requeued dead letter, has the id and the content but another time.
+
+The tags are stored, so their recipe must never change.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+
+from streamfw.delivery import Delivery
+from streamfw.marks import MarkId
+from streamfw.message import ORIGIN, ORIGIN_OFFSET, ORIGIN_PARTITION, Message
+
+__all__ = ["Scope"]
+
+
+class Scope:
+    """The marks of one app for the messages of one of its brokers. They are kept for `keep` seconds."""
+
+    def __init__(self, app: str, broker: str, keep: float) -> None:
+        self._tag, self._keep = _tag(app, broker), keep
+
+    def mark_id(self, identity: str, message: Message) -> MarkId:
+        """Return the id under which `message` is marked."""
+        mark = MarkId(identity)
+        mark.tag = self._tag
+        if identity == message.message_id and identity.rpartition("-")[2].isdigit() and isinstance(message.body, bytes):
+            content = _tag(self._tag, message.key, body=message.body)
+            if (isinstance(message, Delivery) and message.id_is_position()) or _id_is_origin(message):
+                tag = content if _id_is_origin(message) else _tag(content, float(message.timestamp))
+                mark = MarkId(f"{identity}#{tag}")
+                mark.tag, mark.content, mark.published = tag, content, message.timestamp
+            else:
+                mark.copy_of = content
+        mark.message_id, mark.keep = str(identity), self._keep
+        return mark
+
+
+def _id_is_origin(message: Message) -> bool:
+    """Return True for the dead letter of a message whose id was its position."""
+    parts = map(message.headers.get, (ORIGIN, ORIGIN_PARTITION, ORIGIN_OFFSET))
+    return message.message_id == "-".join(filter(None, parts))
+
+
+def _tag(*parts: object, body: bytes = b"") -> int:
+    digest = blake2b(ascii(parts).encode(), digest_size=8)
+    digest.update(body)
+    return int.from_bytes(digest.digest(), signed=True)
