@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 
 from streamfw.broker import Connection, UnitOfWork
 from streamfw.errors import BrokerUnavailable, PublishError
-from streamfw.message import Outgoing
+from streamfw.message import Outgoing, Placed
 from streamfw.outcome import Ack, Outcome
 from streamfw.unit_of_work import too_late
 
@@ -14,11 +14,18 @@ __all__ = ["MemoryTransaction"]
 
 
 class MemoryTransaction(UnitOfWork):
-    """Has no connection to write through, unless a test gives one."""
+    """Has no connection to write through, unless a test gives one. `preview` answers a publish without
+    storing it."""
 
     publishes = True
 
-    def __init__(self, publisher: Connection, connection: object = None) -> None:
+    def __init__(
+        self,
+        publisher: Connection,
+        connection: object = None,
+        preview: Callable[[Outgoing], PublishError | None] = lambda message: None,
+    ) -> None:
+        self._preview = preview
         self.connection, self._publisher = connection, publisher
         self._published: list[Outgoing] = []
         self._effects: list[Callable[[], None]] = []
@@ -36,8 +43,22 @@ class MemoryTransaction(UnitOfWork):
         """See `UnitOfWork.publish`."""
         if self._over:
             return too_late(messages)
-        self._published.extend(messages)
-        return ()
+        answers = [self._preview(message) for message in messages]
+        self._published += [one for one, error in zip(messages, answers, strict=True) if not error and self._place(one)]
+        return answers if any(answers) else ()
+
+    def _place(self, message: Outgoing) -> bool:
+        """Apply a unique key to the earlier messages of this transaction. Return False if another message is kept."""
+        unique = message.unique
+        if unique is None:
+            return True
+        for earlier in self._published:
+            if earlier.name == message.name and earlier.unique is not None and earlier.unique.key == unique.key:
+                replaces = unique.if_waiting == "replace"
+                unique.placed = (
+                    Placed("replaced", message.message_id) if replaces else Placed("kept", earlier.message_id)
+                )
+        return unique.placed is None or unique.placed.how != "kept"
 
     async def finish(self, outcome: Outcome) -> None:
         """See `UnitOfWork.finish`."""
