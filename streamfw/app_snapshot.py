@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
 
 import msgspec
 
@@ -30,7 +31,7 @@ def snapshot_of(name: str, built: Built | None, run: AppRun | None) -> AppSnapsh
         failure=None if failure is None else f"{type(failure).__name__}: {failure}",
         subscribers=() if built is None else tuple(_subscriber(one, built, run) for one in built.subscribers),
         brokers=() if built is None else tuple(_broker(name, built, run) for name in built.brokers),
-        components=() if built is None else tuple(_component(one, run) for one in built.components),
+        components=() if built is None else tuple(_components(built, run)),
     )
 
 
@@ -47,6 +48,14 @@ def _gauges(ask: Callable[[], Mapping[str, float]]) -> dict[str, float]:
     except Exception:
         logging.getLogger("streamfw").debug("gauges() raised", exc_info=True)
         return {"gauges_failed": 1}
+
+
+def _components(built: Built, run: AppRun | None) -> Iterator[ComponentSnapshot]:
+    """Number those of one name, or the health of the last would hide that of the others."""
+    seen: Counter[str] = Counter()
+    for one in (_component(each, run) for each in built.components):
+        seen[one.name] += 1
+        yield one if seen[one.name] == 1 else msgspec.structs.replace(one, name=f"{one.name} {seen[one.name]}")
 
 
 def _component(one: Component, run: AppRun | None) -> ComponentSnapshot:
