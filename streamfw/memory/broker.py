@@ -190,6 +190,12 @@ class MemoryConnection(Connection):
         self.require_open()
         return self._store.withdraw(name, group, leave=not name.startswith(REPLY_PREFIX))
 
+    def preview(self, message: Outgoing) -> PublishError | None:
+        """Answer a publish without storing the message."""
+        if message.unique is not None:
+            message.unique.placed = self._store.add_unique(message, 0, 0.0, message.unique, dry=True)
+        return self._refuse(message)
+
     def _refuse(self, message: Outgoing) -> PublishError | None:
         """Return errors that waiting cannot solve."""
         if not message.kept and not self._store.has_groups(message.name):
@@ -246,7 +252,7 @@ class MemoryConnection(Connection):
     @asynccontextmanager
     async def transaction(self) -> AsyncGenerator[UnitOfWork, None]:
         self.require_open()
-        unit = MemoryTransaction(self)
+        unit = MemoryTransaction(self, preview=self.preview)
         try:
             yield unit
         finally:
