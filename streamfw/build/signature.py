@@ -17,7 +17,7 @@ from typing import Annotated, Any, get_args, get_origin
 
 import msgspec
 
-from streamfw.codec import Codec, JsonCodec, undecoded
+from streamfw.codec import Codec, JsonCodec, KeyedDecoder, undecoded
 from streamfw.component import Component
 from streamfw.errors import ArgumentError, BuildError
 from streamfw.functions import Place, function_of
@@ -311,6 +311,7 @@ def _decoder(build: _CallBuilder, codec: Codec, own: Callable[[Any], Any]) -> tu
         # bytes are the unchanged body, also if there may be none.
         plain = bytes if _may_be_none(hint) and set(get_args(hint)) == {bytes, type(None)} else hint
         decode = given or codec.decoder(plain)
+        build.raw_body &= not isinstance(decode, KeyedDecoder)  # a child process gets no key
         return (_or_none(decode) if _may_be_none(hint) else decode), hint
     except Exception as error:  # TypeError of msgspec, or any error of a custom codec
         build.error(f"parameter {name!r}: a body cannot be decoded as {hint!r}: {error}")
@@ -323,6 +324,8 @@ def _may_be_none(hint: Any) -> bool:
 
 
 def _or_none(decode: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    if isinstance(decode, KeyedDecoder):
+        return KeyedDecoder(lambda body, key: None if isinstance(body, Tombstone) else decode(body, key))
     return lambda body: None if isinstance(body, Tombstone) else decode(body)
 
 
@@ -339,7 +342,8 @@ def _generate(build: _CallBuilder, decode: Callable[[Any], Any] | None, answers:
         lines.append("    _body = message.body")
     elif decode is not None:
         build.names["_decode"] = decode
-        lines += ["    try:", "        _body = _decode(message.body)"]
+        key = ", message.key" if isinstance(decode, KeyedDecoder) else ""
+        lines += ["    try:", f"        _body = _decode(message.body{key})"]
         lines += ["    except Exception as error:", "        raise _undecoded(error, message.body) from error"]
     if build.early:  # a try costs nothing unless it raises
         build.names["_Headers"] = Headers

@@ -10,6 +10,7 @@ from typing import Any, Generic, TypeVar, cast
 
 from streamfw.broker import Connection, Delivery, Source, Subscription, UnitOfWork
 from streamfw.build.built import BuiltSubscriber
+from streamfw.codec import KeyedDecoder
 from streamfw.errors import PartialFailure, PublishError
 from streamfw.message import ORIGIN_GROUP, Message, MessageBatch, Outgoing
 from streamfw.middleware import Call
@@ -155,6 +156,8 @@ class Watched:
         if self._decode is None:
             return delivery  # the handler takes only the message
         try:
+            if isinstance(self._decode, KeyedDecoder):
+                return self._decode(delivery.body, delivery.key)
             return self._decode(delivery.body)
         except Exception:  # the handler's own call will raise a DecodeError
             return delivery.body
