@@ -346,17 +346,21 @@ class Store:
         due = self.clock() + message.delay if message.delay > 0 else None
         self._put(message, size, stamp, None, due)
 
-    def add_unique(self, message: Outgoing, size: int, stamp: float, unique: Unique) -> Placed:
-        """Store one message for each group for which none with its unique key waits, or replace those that do."""
+    def add_unique(self, message: Outgoing, size: int, stamp: float, unique: Unique, dry: bool = False) -> Placed:
+        """Store one message for each group for which none with its unique key waits, or replace those that do.
+        With `dry`, only return the answer."""
         key, now, replaces = (message.name, unique.key), self.clock(), unique.if_waiting == "replace"
         seqs, identity, until = self.unique.get(key, (set(), "", 0.0))
         queues = list(self.topics.get(message.name, {}).values()) if seqs else []
         waiting = [(queue, one) for queue in queues for one in queue.waiting_messages() if one.seq in seqs]
         # A retry cannot stand for a new request, because an inbox may know its id.
         served = {queue for queue, one in waiting if not one.attempt and not replaces}
-        replaced = replaces and self.remove(message.name, seqs)
+        replaced = replaces and (bool(waiting) if dry else self.remove(message.name, seqs))
         if not replaced and (until > now or (served and len(served) == len(queues))):
             return Placed("kept", identity)
+        placed = Placed("replaced" if replaced else "new", message.message_id)
+        if dry:
+            return placed
         self.add(message, size, stamp)
         for queue in served:
             if queue.remove({self._seq}):
@@ -365,7 +369,7 @@ class Store:
         self.unique[key] = seqs, message.message_id, now + unique.window if unique.window else 0.0
         if len(self.unique) > 2 * self.count + 1000:
             self.unique = {k: v for k, v in self.unique.items() if v[2] > now or self.waiting(k[0], v[0])}
-        return Placed("replaced" if replaced else "new", message.message_id)
+        return placed
 
     def chosen(self, name: str, message_id: str | None, unique_key: str | None) -> set[int]:
         """Return the numbers of the waiting messages with this id or unique key."""
