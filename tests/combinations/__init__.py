@@ -1,0 +1,14 @@
+"""Generated services that combine features, all judged by one oracle. See ``python -m tests.combinations --help``.
+
+    cases       the axes, the refusals, the pairwise set and random cases
+    site        the servers, and one case's databases and names on them
+    service     the apps and handlers of a case
+    publishers  each way to publish
+    replicas    running apps, and their health
+    scenario    the steps of a case
+    ledger      the record that publishers and handlers write
+    oracle      the eight rules, and their documented exceptions
+    running     many cases at the same time
+
+A new feature adds its value to `cases.AXES`, and its meaning to `service` or `publishers`.
+"""

@@ -1,0 +1,62 @@
+"""Run cases of the combination suite.
+
+python -m tests.combinations source=kafka inbox=done    one case; other axes have their first value
+python -m tests.combinations --pairwise                 the set of `make test`
+python -m tests.combinations --random 50 --seed 7       random cases; with axis=value, only such ones
+"""
+
+import argparse
+import os
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+
+from tests.services.postgres import run_directory
+
+from .cases import AXES, IMPOSSIBLE, REFUSED, Case, pairwise, random_cases
+from .running import AT_ONCE, PATIENCE, run
+from .site import servers
+
+
+def _cases(options):
+    case = Case.parse(" ".join(options.values))
+    given = dict(word.split("=") for word in " ".join(options.values).split())
+    if options.pairwise:
+        return [one for one in pairwise() if given.items() <= one._asdict().items()]
+    if options.random:
+        return random_cases(options.seed, options.random, given)
+    for pattern, reason in REFUSED + IMPOSSIBLE:
+        if case.matches(pattern):
+            raise ValueError(f"these values of {', '.join(pattern)} do not go together: {reason}")
+    return [case] * options.repeat
+
+
+def main():
+    axes = "\n".join(f"{axis:12} {' '.join(values)}" for axis, values in AXES.items())
+    parser = argparse.ArgumentParser(description=__doc__, epilog=axes, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("values", nargs="*", metavar="axis=value")
+    parser.add_argument("--pairwise", action="store_true")
+    parser.add_argument("--random", type=int, metavar="N")
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--repeat", type=int, default=1, metavar="N", help="run the one case N times")
+    parser.add_argument("--processes", type=int, default=1)
+    parser.add_argument("--at-once", type=int, default=AT_ONCE, help="concurrent cases in each process")
+    parser.add_argument("--patience", type=float, default=PATIENCE, help="seconds without progress until a case fails")
+    options = parser.parse_args()
+    try:
+        cases = _cases(options)
+    except ValueError as error:
+        parser.error(str(error))
+    directory = Path(tempfile.mkdtemp(prefix="streamfw-combinations-"))
+    with servers(run_directory(f"combinations-{os.getpid()}"), {case.source for case in cases}) as running:
+        pace = {"processes": options.processes, "at_once": options.at_once, "patience": options.patience}
+        failures, counts = run(cases, running, directory, **pace)
+    print(f"{len(cases) - len(failures)} of {len(cases)} cases passed: {counts}")
+    if not failures:
+        shutil.rmtree(directory)
+    return 1 if failures else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

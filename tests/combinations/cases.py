@@ -1,0 +1,180 @@
+"""The axes, and the cases that can be made of them."""
+
+import random
+from collections import namedtuple
+from itertools import combinations, product
+
+from allpairspy import AllPairs
+
+AXES = {  # the first value is the default
+    "source": ["lease", "rowlock", "memory", "kafka", "rabbit", "stream", "wal"],
+    "event": ["none", "join", "leave", "restart", "pause", "kill", "failing", "outage"],
+    "publisher": ["plain", "many", "unique", "replace", "delayed", "handler", "foreign"],
+    "using": ["none", "asyncpg", "psycopg", "sqlalchemy", "scoped", "django"],
+    "outbox": ["none", "table", "wal", "always", "tracked"],
+    "transaction": ["none", "own", "store"],
+    "commits": ["quick", "slow", "rollback", "cut"],
+    "inbox": ["none", "transactional", "done", "claim"],
+    "marks": ["same", "other"],
+    "inbox_on": ["app", "subscriber"],
+    "queue": ["plain", "fair", "history"],
+    "handler": ["single", "batch", "def"],
+    "workers": ["1", "8"],
+    "order": ["none", "key"],
+    "limit": ["none", "running", "rate", "key"],
+    "layers": ["none", "middleware", "tracing"],
+    "neighbours": ["none", "group", "app"],
+}
+
+
+class Case(namedtuple("Case", AXES, defaults=[values[0] for values in AXES.values()])):
+    @classmethod
+    def parse(cls, line):
+        given = dict(word.partition("=")[::2] for word in line.split())
+        for axis, value in given.items():
+            if value not in AXES.get(axis, ()):
+                raise ValueError(f"{axis}={value}: choose from {', '.join(AXES.get(axis, AXES))}")
+        return cls(**given)
+
+    def __str__(self):
+        chosen = self._asdict().items()
+        return " ".join(f"{axis}={value}" for axis, value in chosen if value != AXES[axis][0] or axis == "source")
+
+    def matches(self, pattern):
+        return all(getattr(self, axis) in values for axis, values in pattern.items())
+
+    @property
+    def on_postgres(self):
+        return self.source in ("lease", "rowlock", "wal")
+
+    @property
+    def relayed(self):
+        return self.outbox in ("table", "wal", "always")
+
+    @property
+    def crashes(self):
+        return self.event in ("kill", "outage")
+
+    @property
+    def in_sql(self):
+        """Handlers run in a transaction of Postgres."""
+        return self.transaction == "store" or (self.transaction == "own" and self.on_postgres)
+
+    @property
+    def in_kafka(self):
+        """Handlers run in a transaction of Kafka."""
+        return self.transaction == "own" and self.source == "kafka"
+
+
+def when(**given):
+    """Return a pattern of cases. "a b" means one of these values, and "not a b" any other."""
+    words = {axis: set(text.split()) for axis, text in given.items()}
+    return {axis: set(AXES[axis]) - some if "not" in some else some for axis, some in words.items()}
+
+
+REFUSED = [  # by build(), with these words
+    (when(source="rowlock", order="key"), "ordered_by='key'"),
+    (when(source="rabbit stream", transaction="own"), "the broker has no transactions"),
+    (when(handler="def", transaction="not none"), "needs an `async def` handler"),
+    (when(source="kafka", limit="running rate"), "cannot keep it over all processes"),
+    (when(source="rowlock", limit="key"), "cannot keep it over all processes"),
+    (when(source="rabbit", order="none", limit="not none"), "cannot keep it over all processes"),
+    (when(handler="batch", limit="key"), "batch"),
+    (when(inbox="transactional", transaction="none"), "does not run in a transaction of it"),
+    (when(inbox="transactional", marks="other"), "does not run in a transaction of it"),
+    (when(inbox="transactional", source="kafka", transaction="own"), "does not run in a transaction of it"),
+]
+
+IMPOSSIBLE = [  # there is no such program
+    (when(source="not lease rowlock", queue="not plain"), "these are options of a Postgres queue"),
+    (when(inbox="none", marks="other"), "there are no marks"),
+    (when(inbox="none", inbox_on="subscriber"), "there is no inbox"),
+    (when(source="wal", publisher="not foreign"), "changes come from SQL"),
+    (when(source="wal", outbox="not none"), "an outbox cannot send to a table"),
+    (when(source="memory", publisher="foreign"), "memory has no other clients"),
+    (when(source="memory", event="kill"), "memory ends with its process"),
+    (when(source="kafka rabbit stream", publisher="unique replace"), "the broker has no unique messages"),
+    (when(source="kafka stream", publisher="delayed"), "a log has no delays"),
+    (when(publisher="foreign", using="not none"), "a foreign client has no using="),
+    (when(source="not lease rowlock", using="not none", outbox="none tracked"), "using= needs Postgres or an outbox"),
+    (when(publisher="unique replace", outbox="always"), "an outbox rejects unique messages"),
+    (when(publisher="unique replace", outbox="table wal", using="not none"), "an outbox rejects unique messages"),
+    (when(publisher="unique replace", using="django"), "SyncApp has no unique messages"),
+    (when(commits="not quick", transaction="none", using="none", source="not wal"), "there is no commit"),
+    (
+        when(event="outage", source="not lease rowlock wal", transaction="not store", inbox="none", outbox="none"),
+        "there is no store",
+    ),
+]
+_EXCLUDED = [pattern for pattern, _ in REFUSED + IMPOSSIBLE]
+
+
+def _narrowed(choices, excluded):
+    """Remove the values that would complete an excluded pattern. Return None if one is complete."""
+    for pattern in excluded:
+        undecided = [axis for axis, values in pattern.items() if not choices[axis] <= values]
+        if not undecided:
+            return None
+        axis = undecided[0]
+        if len(undecided) == 1 and choices[axis] & pattern[axis]:
+            return _narrowed({**choices, axis: choices[axis] - pattern[axis]}, excluded)
+    return choices
+
+
+def _choices(given):
+    return {axis: {given[axis]} if axis in given else set(values) for axis, values in AXES.items()}
+
+
+def completed(given, rng, excluded=_EXCLUDED):
+    """Return a random case that has the given values and matches no excluded pattern, or None."""
+
+    def search(choices):
+        if (choices := _narrowed(choices, excluded)) is None:
+            return None
+        axis = next((axis for axis, values in choices.items() if len(values) > 1), None)
+        if axis is None:
+            return Case(*map(min, choices.values()))
+        values = rng.sample(sorted(choices[axis]), len(choices[axis]))
+        return next(filter(None, (search({**choices, axis: {value}}) for value in values)), None)
+
+    return search(_choices(given))
+
+
+def random_cases(seed, count, given=None):
+    """Return cases that build. Each begins with one random value, so that rare values come often enough."""
+    rng, found = random.Random(seed), []
+    values = [(axis, value) for axis in AXES for value in AXES[axis]]
+    if completed(given or {}, rng) is None:
+        raise ValueError("no case that builds has these values")
+    while len(found) < count:
+        if case := completed(dict([rng.choice(values)]) | (given or {}), rng):
+            found.append(case)
+    return found
+
+
+def pairs_of(case):
+    return set(combinations(zip(AXES, case, strict=True), 2))
+
+
+def pairwise():
+    """Return cases that cover every pair of values among the cases that build."""
+    rng = random.Random(1)
+
+    def open_to(given):
+        return _narrowed(_choices(dict(given)), _EXCLUDED) is not None
+
+    rows = AllPairs(list(AXES.values()), filter_func=lambda row: open_to(zip(AXES, row, strict=False)))
+    found = [Case(*row) for row in rows]
+    # With a filter, the library stops at its first row without a new pair. The remaining pairs get cases here.
+    covered = set().union(*map(pairs_of, found))
+    every = (((a, x), (b, y)) for a, b in combinations(AXES, 2) for x, y in product(AXES[a], AXES[b]))
+    missing = [pair for pair in every if pair not in covered and completed(dict(pair), rng)]
+    while missing:
+        given = {}
+        for pair in missing:
+            if all(given.get(axis, value) == value for axis, value in pair) and completed(given | dict(pair), rng):
+                given |= dict(pair)
+        found.append(completed(given, rng))
+        covered = pairs_of(found[-1])
+        missing = [pair for pair in missing if pair not in covered]
+    return found

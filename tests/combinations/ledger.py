@@ -1,0 +1,94 @@
+"""The record of one case: a file that all its threads and processes append to. Its order is the order of events."""
+
+import logging
+import os
+import threading
+import time
+from collections import defaultdict
+from contextvars import ContextVar
+
+import msgspec
+
+MAIN, LATE, OTHER = "main", "late", "other"  # the groups: the service, its lagging neighbour, and another app
+BAD = "bad"  # the key that always fails
+
+
+class Item(msgspec.Struct, frozen=True):
+    """A payload. `act` tells the handler to wait ("hold"), or how to end its first transaction."""
+
+    key: str
+    number: int
+    app: str = MAIN
+    act: str = ""
+
+    def __repr__(self):
+        return f"{self.app}-{self.key}-{self.number}"
+
+
+class Entry(msgspec.Struct, omit_defaults=True, repr_omit_defaults=True):
+    """One fact. Its `kind` is one of these:
+
+    - of publishers: publishing, committing, committed, undone, kept (a unique message was waiting)
+    - of handlers: begin, handled, failed and end, which share a `call`; acted, misnamed
+    - of the scenario: released, paused, drained, killed, away, back, recovered, give up, finished
+    - of mishaps: stalled (the event loop), stuck, crashed, traceback
+    - observations: effect, dead, health, log, rows
+    """
+
+    kind: str
+    items: tuple[Item, ...] = ()
+    group: str = MAIN
+    replica: str = ""
+    call: str = ""
+    text: str = ""
+    count: int = 0
+    time: float = 0.0
+    place: int = 0
+
+
+class Ledger:
+    def __init__(self, path):
+        self._file = open(path, "a+b", buffering=0)  # noqa: SIM115
+        self._lock = threading.RLock()
+        self._kinds = defaultdict(list)
+        self._read = 0
+
+    def close(self):
+        self._file.close()
+
+    def note(self, kind, *items, **facts):
+        if not self._file.closed:
+            self._file.write(msgspec.json.encode(Entry(kind, items, **{"time": time.monotonic(), **facts})) + b"\n")
+
+    def of(self, kind, group=None):
+        """Return the entries of a kind, in order."""
+        with self._lock:
+            if new := os.fstat(self._file.fileno()).st_size - self._read:
+                for line in os.pread(self._file.fileno(), new, self._read).split(b"\n")[:-1]:
+                    entry = msgspec.json.decode(line, type=Entry)
+                    entry.place = self._read = self._read + len(line) + 1
+                    self._kinds[entry.kind].append(entry)
+            return [entry for entry in self._kinds[kind] if group in (None, entry.group)]
+
+    def by_item(self, kind, group=None):
+        """Return the entries of each item. The items are in the order of their first entries."""
+        found = {}
+        for entry in self.of(kind, group):
+            for item in entry.items:
+                found.setdefault(item, []).append(entry)
+        return found
+
+
+CURRENT = ContextVar("ledger", default=None)
+
+
+class LogToLedger(logging.Handler):
+    """Writes each log line into the ledger of the case whose task has caused it."""
+
+    def emit(self, record):
+        if ledger := CURRENT.get():
+            ledger.note("log", text=self.format(record))
+
+    def install(self):
+        logging.getLogger().addHandler(self)
+        logging.getLogger("streamfw").setLevel(logging.INFO)

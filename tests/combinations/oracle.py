@@ -1,0 +1,234 @@
+"""The eight rules. Each reads a case and its ledger, and yields what is wrong.
+
+No rule has an upper bound on time. Each exception names the page that states its cause.
+"""
+
+import re
+from collections import Counter
+from itertools import combinations
+
+from .ledger import BAD, LATE, MAIN, OTHER
+
+RUNNING, RATE, PER = 2, 6, 1.5  # Limit(RUNNING), Limit(RATE, per=PER)
+LOG_LINES = 60
+KEPT_TABLES = {
+    r".*migration.*": "the versions of the schema",
+    r"consumer": "groups stay until they are removed",
+    r"inbox.*": "marks stay for their keep=",
+    r"history.*": "outcomes stay for their history=",
+}
+
+
+def groups_of(case):
+    return {"none": [MAIN], "group": [MAIN, LATE], "app": [MAIN, OTHER]}[case.neighbours]
+
+
+def _app_of(group):
+    return OTHER if group == OTHER else MAIN
+
+
+def has_effects(case, group):
+    return group == MAIN and (case.in_sql or case.in_kafka)
+
+
+def missing(case, ledger, group, kind="handled"):
+    """Return the committed items that this group has neither finished nor put aside."""
+    done = ledger.by_item(kind, group).keys() | ledger.by_item("dead", group).keys()
+    begun, committing = ledger.by_item("begin", group), ledger.by_item("committing")
+
+    def stands_for(other, item):  # scheduling.md: one unique message serves the requests that came while it waited
+        if other.key != item.key or group == OTHER:
+            return False
+        if case.publisher == "unique":
+            return other in begun and begun[other][-1].place > committing[item][0].place
+        return case.publisher == "replace" and other.number > item.number
+
+    owed = [item for item in ledger.by_item("committed") if item.app == _app_of(group) and item not in done]
+    return [item for item in owed if not any(stands_for(other, item) for other in done)]
+
+
+def nothing_is_lost(case, ledger):
+    for group in groups_of(case):
+        if lost := missing(case, ledger, group):
+            yield f"{group} never handled {lost}"
+        elif has_effects(case, group) and (lost := missing(case, ledger, group, "effect")):
+            yield f"{lost} had no effect"
+    condemned = {item for entry in ledger.of("failed") if entry.text == "for good" for item in entry.items}
+    if innocent := ledger.by_item("dead").keys() - condemned:
+        yield f"{innocent} are dead letters without a cause"
+
+
+def nothing_strays(case, ledger):
+    published, undone = ledger.by_item("publishing"), ledger.by_item("undone")
+    for group in groups_of(case):
+        for item in ledger.by_item("begin", group):
+            if item in undone or item not in published:
+                yield f"{item} reached {group}, but was never committed"
+            elif item.app != _app_of(group):
+                yield f"{item} reached the app of {group}"
+    for entry in ledger.of("misnamed"):
+        yield f"{entry.items} arrived at the name {entry.text}"
+
+
+def _resent(case):
+    """outbox-and-inbox.md: a tracked message comes again after `again`, without order. Only here is `again` short."""
+    return case.outbox == "tracked" and case.crashes
+
+
+def keys_keep_their_order(case, ledger):
+    if case.order == "none" or _resent(case):
+        return
+    published, committed = ledger.by_item("publishing"), ledger.by_item("committed")
+    for group in groups_of(case):
+        for kind in ("handled", "effect"):
+            seen = [item for item in ledger.by_item(kind, group) if item in committed]
+            for first, second in combinations(seen, 2):
+                if first.key == second.key and committed[second][0].place < published[first][0].place:
+                    yield f"{first} overtook {second} in {group} ({kind})"
+
+
+def _exactly_once(case):
+    """outbox-and-inbox.md, "What is guaranteed"."""
+    if case.inbox == "transactional":
+        return not (case.publisher == "foreign" and case.source in ("rabbit", "stream"))  # these have no ids
+    return case.transaction == "own" and case.source != "wal" and case.outbox == "none" and case.inbox == "none"
+
+
+def cause_of_repeat(case, ledger, item, earlier):
+    """Return the documented reason why `item` may run again after the entry `earlier`, or None."""
+    crash = ledger.of("killed") + ledger.of("recovered")
+    # README.md, guarantee 2. A relay and a handler that publishes are subscribers too.
+    if any(one.replica == earlier.replica for one in ledger.of("killed")):
+        return "its process was killed"
+    before = crash and ledger.by_item("publishing").get(item, crash)[0].place < crash[0].place
+    if case.event == "outage" and (before or not crash or ledger.of("stalled")):
+        return "its lease ended"
+    if case.inbox == "none":
+        if before and (case.relayed or case.publisher == "handler"):
+            return "its sender was killed"
+        if _resent(case):
+            return "tracked and sent again"
+    return None
+
+
+def repeats(case, ledger):
+    """Yield the group, the item and the cause (or None) of each repeated success."""
+    for group in groups_of(case):
+        for item, entries in ledger.by_item("handled", group).items():
+            for earlier in entries[:-1]:
+                yield group, item, cause_of_repeat(case, ledger, item, earlier)
+
+
+def effects_happen_once(case, ledger):
+    handled = ledger.by_item("handled", MAIN)
+    for item, effects in ledger.by_item("effect").items():
+        if len(effects) > len(handled.get(item, ())) or (len(effects) > 1 and _exactly_once(case)):
+            yield f"{item} had its effect {len(effects)} times"
+    for group, item, cause in repeats(case, ledger):
+        if cause is None:
+            yield f"{group} handled {item} again without a cause"
+
+
+def held_by_failures(case, ledger):
+    """Return the keys that may wait for the failing one."""
+    if case.in_kafka:  # kafka.md: the transactions of a partition run one after another
+        return {item.key for item in ledger.by_item("committed")}
+    # handlers.md: a transactional batch fails together
+    failed = [{item.key for item in entry.items} for entry in ledger.of("failed")]
+    return {BAD}.union(*(keys for keys in failed if BAD in keys))
+
+
+def a_failing_key_delays_no_other(case, ledger):
+    """The key fails until the scenario gives it up, which it does when the others are done or do not move."""
+    for end in ledger.of("give up"):
+        held = held_by_failures(case, ledger)
+        if waiting := [item for item in end.items if item.key not in held]:
+            yield f"{waiting} waited for the failing key"
+
+
+def limits_hold(case, ledger):
+    calls = ledger.of("begin", MAIN)
+    if case.limit == "rate":
+        # A permit is taken between the publish and the handler's first line. So load cannot move it into a window.
+        published = {item: entries[0].time for item, entries in ledger.by_item("publishing").items()}
+        spans = [(min(published.get(item, 0.0) for item in call.items), call.time) for call in calls]
+        for start in {earliest for earliest, _ in spans}:
+            for count, began in enumerate(sorted(began for earliest, began in spans if earliest >= start)):
+                if began - start < count // RATE * PER - 0.01:
+                    yield f"{count + 1} handlers began within {began - start:.2f} s"
+                    return
+    elif case.limit != "none":
+        ends = {entry.call: entry.place for entry in ledger.of("end")}
+        kills = {entry.replica: entry.place for entry in ledger.of("killed")}
+        for call in calls:
+            running = [
+                one.items
+                for one in calls
+                if one.place <= call.place < ends.get(one.call, kills.get(one.replica, float("inf")))
+                and (case.limit == "running" or one.items[0].key == call.items[0].key)
+            ]
+            if len(running) > (RUNNING if case.limit == "running" else 1):
+                yield f"{running} ran at the same time"
+
+
+def needs_its_store(case):
+    """Without Postgres, the handlers or the relay cannot go on."""
+    marks_in_memory = case.source == "memory" and case.transaction == "own" and case.marks == "same"
+    return case.on_postgres or case.in_sql or case.relayed or (case.inbox != "none" and not marks_in_memory)
+
+
+def health_tells_the_truth(case, ledger):
+    answers = ledger.of("health")
+    for text in {one.text for one in answers if one.count not in (200, 503)}:
+        yield f"health or metrics failed: {text}"
+    for away, back in zip(ledger.of("away"), ledger.of("back"), strict=False):
+        during = [one.count for one in answers if away.place < one.place < back.place and one.group == MAIN]
+        if needs_its_store(case) and 503 not in during:
+            yield "health stayed green while the store was away"
+    last = {one.replica: one for one in answers}
+    gone = {one.replica for one in ledger.of("killed") + ledger.of("drained")}
+    for replica in last.keys() - gone:
+        if last[replica].count == 503 and ledger.of("finished"):
+            yield f"health of {replica} is red at the end: {last[replica].text}"
+
+
+def surplus(case, ledger, rows):
+    """Return those of the rows, counted by table, that have no reason to stay."""
+    allowed = Counter(message=len(ledger.of("dead")) if case.on_postgres else 0)
+    if case.publisher in ("unique", "replace"):  # scheduling.md: a key's row stays until the next sweep
+        allowed["unique_key"] = len({item.key for item in ledger.by_item("committed")})
+    return {
+        table: count
+        for table, count in rows.items()
+        if count > allowed[table] and not any(re.fullmatch(kept, table) for kept in KEPT_TABLES)
+    }
+
+
+def nothing_piles_up(case, ledger):
+    if rows := surplus(case, ledger, {entry.text: entry.count for entry in ledger.of("rows")}):
+        yield f"tables keep rows: {rows}"
+    lines = [entry.text for entry in ledger.of("log")]
+    failures = sum(len(entry.items) for entry in ledger.of("failed"))
+    if len(lines) > LOG_LINES * (2 if case.event == "outage" else 1) + failures:
+        yield f"{len(lines)} log lines, mostly {Counter(line[:90] for line in lines).most_common(2)}"
+
+
+RULES = (
+    nothing_is_lost,
+    nothing_strays,
+    keys_keep_their_order,
+    effects_happen_once,
+    a_failing_key_delays_no_other,
+    limits_hold,
+    health_tells_the_truth,
+    nothing_piles_up,
+)
+
+
+def judge(case, ledger):
+    """Return everything that is wrong. A scenario that did not reach its end is wrong too."""
+    faults = [f"{kind}: {entry.text}" for kind in ("crashed", "stuck") for entry in ledger.of(kind)]
+    for number, rule in enumerate(RULES, 1):
+        if found := list(rule(case, ledger)):
+            faults.append(f"rule {number}: " + "; ".join(found[:3]))
+    return faults

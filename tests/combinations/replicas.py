@@ -1,0 +1,103 @@
+"""Running apps. A replica is a task of this process, unless it is going to be killed."""
+
+import asyncio
+import multiprocessing
+import os
+import traceback
+from contextlib import closing
+from http.client import HTTPConnection
+
+from tests.services.postgres import free_port
+
+from .ledger import CURRENT, MAIN, Ledger, LogToLedger
+from .service import VICTIM, Service
+
+
+def note_crash(ledger, error):
+    ledger.note("traceback", text="".join(traceback.format_exception(error)))
+    ledger.note("crashed", text=repr(error))
+
+
+class Replica:
+    """An app in a task. Health and metrics are read from another thread, as its HTTP port would read them."""
+
+    def __init__(self, service):
+        self.service, self.name, self.role, self.started = service, service.replica, service.role, False
+        self._stop = asyncio.Event()
+        self._task = asyncio.create_task(self._run())
+
+    async def _run(self):
+        try:
+            async with self.service.app.running():
+                self.started = True
+                await self._stop.wait()
+        except Exception as error:
+            note_crash(self.service.ledger, error)
+
+    def ask(self):
+        """Return the status of readiness, and its reason. Blocks."""
+        self.service.app.metrics()
+        health = self.service.app.health()
+        parts = {**health.subscribers, **health.brokers, **health.components}
+        return (200, "") if health.ok else (503, str({name: one for name, one in parts.items() if not one.ok}))
+
+    def stop(self):
+        self._stop.set()
+
+    def ended(self):
+        return self._task.done()
+
+    async def close(self):
+        self._task.cancel()
+        await asyncio.wait([self._task], timeout=30)
+
+
+class Victim:
+    """An app in a process, by `App.run`, with health and metrics over HTTP. `stop` is SIGKILL."""
+
+    name, role = VICTIM, MAIN
+
+    def __init__(self, case, site):
+        context = multiprocessing.get_context("forkserver")
+        context.set_forkserver_preload([__name__, "uvicorn", "starlette.applications", "prometheus_client", "uvloop"])
+        self._port, self.started = free_port(), False
+        self._process = context.Process(target=_run, args=(case, site, self._port), daemon=True)
+        self._process.start()
+
+    def ask(self):
+        """See `Replica.ask`."""
+        with closing(HTTPConnection("127.0.0.1", self._port, timeout=120)) as http:
+            for path in ("/metrics", "/health/live", "/health/ready") if self.started else ("/health/ready",):
+                try:
+                    http.request("GET", path)
+                except ConnectionRefusedError:
+                    if self.started:
+                        raise
+                    return 503, "starting"
+                answer = http.getresponse()
+                text = answer.read().decode()
+                if answer.status != 200:
+                    return answer.status, f"{path}: {answer.status} {text}"
+        self.started = True
+        return 200, ""
+
+    def stop(self):
+        self._process.kill()
+
+    def ended(self):
+        return not self._process.is_alive()
+
+    async def close(self):
+        self.stop()
+        await asyncio.to_thread(self._process.join)
+
+
+def _run(case, site, port):
+    os.environ["STREAMFW_HTTP"] = f"127.0.0.1:{port}"
+    ledger = Ledger(site.ledger)
+    CURRENT.set(ledger)
+    LogToLedger().install()
+    try:
+        Service(case, site, ledger, MAIN, VICTIM).app.run()
+    except BaseException as error:
+        note_crash(ledger, error)

@@ -1,0 +1,91 @@
+"""Runs many cases at the same time. Worker processes do it, because cases configure logging and Django."""
+
+import asyncio
+import gc
+import pickle
+import subprocess
+import sys
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import asyncpg
+
+from . import oracle
+from .cases import random_cases
+from .ledger import CURRENT, Ledger, LogToLedger
+from .site import site_of
+
+AT_ONCE, PATIENCE = 12, 60.0
+_WORKER = [sys.executable, "-c", f"from {__name__} import work; work()"]
+
+
+def run(cases, servers, directory, *, processes=1, at_once=AT_ONCE, patience=PATIENCE):
+    """Run all cases. Return a report of each that failed, and the counts. The ledgers stay in `directory`."""
+    jobs = [(case, directory / f"{number}.jsonl") for number, case in enumerate(cases)]
+    with ExitStack() as stack:
+        workers = []
+        for number in range(processes):
+            worker = subprocess.Popen(_WORKER, stdin=subprocess.PIPE, cwd=Path(__file__).parents[2])
+            stack.callback(worker.wait)
+            stack.callback(worker.kill)
+            with worker.stdin:
+                pickle.dump((jobs[number::processes], servers, at_once, patience), worker.stdin)
+            workers.append(worker)
+        codes = [worker.wait() for worker in workers]
+    assert not any(codes), f"the workers ended with {codes}"
+    reports, counts, causes = [], Counter(), Counter()
+    for case, path in jobs:
+        with closing(Ledger(path)) as ledger:
+            reports.append(_report(case, path, ledger))
+            committed = len(ledger.by_item("committed"))
+            lost = {item for group in oracle.groups_of(case) for item in oracle.missing(case, ledger, group)}
+            counts.update(published=committed, handled=committed - len(lost), lost=len(lost))
+            counts.update(kills=len(ledger.of("killed")))
+            causes.update(cause for _, _, cause in oracle.repeats(case, ledger))
+    more = {"faults": {"cases": len(cases)}, "duplicates": causes.total(), "duplicates_by_cause": dict(causes)}
+    return list(filter(None, reports)), {**counts, **more}
+
+
+def soak_round(servers, directory, seed):
+    """Run 250 random cases, and return their counts. Fails with all cases that failed."""
+    failures, counts = run(random_cases(seed, 250), servers, directory, processes=2)
+    assert not failures, f"{len(failures)} cases failed:\n" + "\n".join(failures)
+    return counts
+
+
+def _report(case, path, ledger):
+    faults = oracle.judge(case, ledger)
+    return "\n    ".join([f"python -m tests.combinations {case}", *faults, f"ledger: {path}"]) if faults else ""
+
+
+def work():
+    LogToLedger().install()
+    asyncio.run(_work(*pickle.load(sys.stdin.buffer)))
+
+
+async def _work(jobs, servers, at_once, patience):
+    from .replicas import note_crash  # only workers pay for the imports of all drivers
+    from .scenario import Scenario
+
+    gc.freeze()
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(4 * at_once))
+    room = asyncio.Semaphore(at_once)
+
+    async def one(case, path):
+        async with room:
+            with closing(Ledger(path)) as ledger:
+                CURRENT.set(ledger)
+                ledger.note("case", text=str(case))
+                try:
+                    async with site_of(case, servers, admin, path) as (site, proxy):
+                        async with asyncio.timeout(10 * patience):  # for a call that never returns
+                            await Scenario(case, site, proxy, ledger, patience).run()
+                except Exception as error:
+                    note_crash(ledger, error)
+                if report := _report(case, path, ledger):
+                    print(report, flush=True)
+
+    async with asyncpg.create_pool(servers.postgres.dsn, min_size=1, max_size=at_once) as admin:
+        await asyncio.gather(*(one(*job) for job in jobs))

@@ -1,0 +1,277 @@
+"""The steps of a case: traffic, the commits, the event while handlers are at work, more traffic, and the end."""
+
+import asyncio
+import inspect
+import itertools
+import time
+from contextlib import AsyncExitStack
+
+import msgspec
+
+from . import oracle
+from .ledger import BAD, LATE, MAIN, OTHER, Item
+from .publishers import Publisher
+from .replicas import Replica, Victim
+from .service import OPEN, SHORT, WEB, Service
+from .site import rows_in
+
+KEYS = ("a", "b", "c")
+_TICK = 0.1
+_PRUNED = 6.0  # seconds after which an inbox has removed old marks for the first time
+
+
+class _Abandoned(Exception):
+    """The case cannot go on. The ledger has the reason."""
+
+
+class Scenario:
+    """`patience`: seconds without progress until a wait fails. It is counted in sleeps, so load stretches it."""
+
+    def __init__(self, case, site, proxy, ledger, patience):
+        self.case, self.site, self.proxy, self.ledger, self._patience = case, site, proxy, ledger, patience
+        self._stack, self._numbers = AsyncExitStack(), itertools.count(1)
+        self._replicas, self._sql, self._asked, self._effects = [], {}, 0.0, set()
+
+    async def run(self):
+        async with self._stack:
+            try:
+                await self._begin()
+                await self._traffic()
+                await self._finish()
+            except _Abandoned:
+                await self._read_effects()
+            finally:
+                self.ledger.note("released")
+
+    # -- waiting
+
+    async def _reaches(self, condition, tick=_TICK):
+        idle, progress = 0.0, None
+        while idle < self._patience:
+            if self.ledger.of("crashed"):
+                raise _Abandoned
+            if time.monotonic() - self._asked > 1:
+                await self._health()
+            result = condition()
+            if await result if inspect.isawaitable(result) else result:
+                return True
+            await asyncio.sleep(tick)
+            before, progress = progress, len({(one.group, one.items) for one in self.ledger.of("handled")})
+            idle = idle + tick if progress == before else 0.0
+        return False
+
+    async def _until(self, what, condition, tick=_TICK):
+        if not await self._reaches(condition, tick):
+            self.ledger.note("stuck", text=f"waiting for {what}")
+            raise _Abandoned
+
+    async def _note_stalls(self):
+        while True:
+            before = time.monotonic()
+            await asyncio.sleep(_TICK)
+            if time.monotonic() - before > SHORT / 4:  # a renewal takes several turns of the loop, in half a lease
+                self.ledger.note("stalled")
+
+    # -- observing
+
+    async def _health(self):
+        """Ask all replicas, and return the roles of those that are not ready."""
+        red = set()
+        for replica in self._replicas:
+            try:
+                status, text = await asyncio.to_thread(replica.ask)
+            except Exception as error:
+                status, text = 500, repr(error)
+            self.ledger.note("health", group=replica.role, replica=replica.name, count=status, text=text)
+            if status == 503:
+                red.add(replica.role)
+        self._asked = time.monotonic()
+        return red
+
+    async def _green(self):
+        return not await self._health()
+
+    async def _red(self):
+        return MAIN in await self._health()
+
+    def _missing(self, group=MAIN, kind="handled"):
+        return oracle.missing(self.case, self.ledger, group, kind)
+
+    def _only_failures_wait(self):
+        return {item.key for item in self._missing()} <= oracle.held_by_failures(self.case, self.ledger)
+
+    async def _read_effects(self):
+        if self.case.in_sql:
+            sql = self._sql["db" if self.case.transaction == "store" else "default"]
+            for place, item in await sql.fetch("select place, item from effect order by place"):
+                if place not in self._effects:
+                    self._effects.add(place)
+                    self.ledger.note("effect", msgspec.json.decode(item, type=Item))
+
+    async def _read_dead_letters(self):
+        letters = await self.web.app.connection().dead_letters(f"{self.web.name}.dead")
+        known = self.ledger.by_item("dead")
+        for letter in await letters.list():
+            body = msgspec.json.decode(letter.body)
+            if (item := msgspec.convert(body.get("after", body), Item, strict=False)) not in known:
+                self.ledger.note("dead", item)
+
+    async def _done(self):
+        if self.ledger.of("give up"):
+            await self._read_dead_letters()
+        if self._missing():
+            return False
+        await self._read_effects()
+        return not (oracle.has_effects(self.case, MAIN) and self._missing(kind="effect"))
+
+    async def _emptied(self):
+        if self.ledger.of("give up"):
+            await self._read_dead_letters()
+        rows = oracle.surplus(self.case, self.ledger, await rows_in(self._sql.values()))
+        return not rows.keys() & {"message", "tracked"}
+
+    # -- replicas
+
+    async def _start(self, role, name=None):
+        return await self._adopt(Replica(Service(self.case, self.site, self.ledger, role, name)))
+
+    async def _adopt(self, replica):
+        self._stack.push_async_callback(replica.close)
+        self._replicas.append(replica)
+        await self._until(f"the start of {replica.name}", lambda: replica.started)
+        return replica
+
+    async def _stop(self, replica):
+        self._replicas.remove(replica)
+        replica.stop()
+        await self._until(f"the end of {replica.name}", replica.ended)
+
+    # -- steps
+
+    async def _begin(self):
+        case = self.case
+        for broker, database in self.site.direct.items():
+            self._sql[broker] = await database.connect()
+            self._stack.push_async_callback(self._sql[broker].close)
+        if case.event == "outage":
+            self._stack.callback(asyncio.create_task(self._note_stalls()).cancel)
+        if case.event == "kill":
+            self.first = await self._adopt(await asyncio.to_thread(Victim, case, self.site))
+        else:
+            self.first = await self._start(MAIN, "first")
+        if case.event == "leave":
+            await self._start(MAIN, "second")
+        if case.neighbours == "group":
+            self.late = (await self._start(LATE)).service
+            await self.late.app.pause(self.late.handler)
+        elif case.neighbours == "app":
+            self.other = Publisher((await self._start(OTHER)).service, self._stack)
+        self.web = (await self._start(WEB)).service
+        self.publisher = Publisher(self.web, self._stack)
+
+    def _items(self, keys=KEYS, act=""):
+        return [Item(key, next(self._numbers), act=act) for key in keys]
+
+    async def _wave(self, keys=KEYS, act=""):
+        items = self._items(keys, act)
+        await self.publisher.publish(*items)
+        if self.case.neighbours == "app":
+            await self.other.publish(*(Item(item.key, item.number, OTHER) for item in items))
+        return items
+
+    async def _traffic(self):
+        case, began = self.case, time.monotonic()
+        copies = case.inbox != "none" and case.publisher in ("plain", "delayed", "handler")
+        first = await self._wave()
+        if copies:
+            await self.publisher.publish(first[0])
+        await self._until("the first messages", self._done)
+        if case.event == "failing":
+            await self._wave([BAD])
+            await self._until("the first failure", lambda: self.ledger.of("failed"))
+            await self._wave([BAD])
+        await self._commits()
+        await self._event()
+        if copies:
+            if case.neighbours == "app":
+                await asyncio.sleep(began + _PRUNED - time.monotonic())
+            await self.publisher.publish(first[1])
+        await self._wave()
+
+    async def _commits(self):
+        commits, publisher = self.case.commits, self.publisher
+        beside = Publisher(self.web, self._stack, direct=True)
+
+        async def other_traffic():
+            await self._wave(["c"])
+            for _ in range(3):
+                await beside.publish(*self._items(["beside"]))
+                await self._until("the traffic beside an open transaction", self._only_failures_wait)
+                await asyncio.sleep(OPEN / 3)
+
+        if commits == "slow":
+            await publisher.publish(*self._items(["a", "b"], commits), meanwhile=other_traffic)
+        elif commits != "quick":
+            if publisher.has_transactions:
+                await publisher.publish(*self._items(), end=commits)
+            await self._wave(["a", "b"], commits)
+        await self._wave()
+        if commits == "slow":
+            await beside.publish(*self._items(["beside"]))
+
+    async def _event(self):
+        event, ledger = self.case.event, self.ledger
+        if event in ("none", "failing"):
+            return
+        (held,) = await self._wave(["held"], "hold")
+        await self._wave()
+        await self._until("a handler at work", lambda: held in ledger.by_item("begin", MAIN))
+        await self._wave(["held"])
+        await self._health()
+        if event == "kill":
+            await self._stop(self.first)
+            ledger.note("killed", replica=self.first.name)
+        elif event == "outage":
+            await self.proxy.refuse()
+            self.proxy.cut()
+            ledger.note("away")
+        ledger.note("released")  # the handler sees it when the next step has begun
+        if event in ("leave", "restart"):
+            await self._stop(self.first)
+            ledger.note("drained", replica=self.first.name)
+        if event in ("join", "restart", "kill"):
+            await self._start(MAIN, "second")
+        elif event == "pause":
+            service = self.first.service
+            await service.app.pause(service.handler)
+            ledger.note("paused", replica=self.first.name)
+            await self._wave()
+            await service.app.resume(service.handler)
+        elif event == "outage":
+            await asyncio.sleep(SHORT + 0.5)
+            if oracle.needs_its_store(self.case):
+                await self._reaches(self._red, 0.5)
+            ledger.note("back")
+            await self.proxy.listen()
+            await self._until("green health after the outage", self._green, 0.5)
+            ledger.note("recovered")
+
+    async def _finish(self):
+        case, ledger = self.case, self.ledger
+        if case.event == "failing":
+            await self._reaches(self._only_failures_wait)
+            ledger.note("give up", *self._missing())
+        await self._until("all messages", self._done, 0.5 if case.event == "failing" else _TICK)
+        if case.neighbours == "group":
+            await self.late.app.resume(self.late.handler)
+        await self._until("the neighbours", lambda: not any(map(self._missing, oracle.groups_of(case))))
+        await self._reaches(self._emptied, 0.3)
+        await self._reaches(self._green, 0.5)
+        ledger.note("finished")
+        replicas, self._replicas = self._replicas, []
+        for replica in replicas:
+            replica.stop()
+        await self._until("the last drain", lambda: all(replica.ended() for replica in replicas))
+        await self._read_effects()
+        for table, count in (await rows_in(self._sql.values())).items():
+            ledger.note("rows", text=table, count=count)

@@ -1,0 +1,259 @@
+"""The apps of a case, written as a user would write them."""
+
+import asyncio
+import secrets
+import time
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Annotated, Any
+
+import msgspec
+from opentelemetry.sdk.trace import TracerProvider
+
+from streamfw import App, Backoff, Batch, DeadLetter, Limit, Message, PartialFailure, UnitConnection
+from streamfw.inbox import Inbox
+from streamfw.observe.otel import OtelTracer
+from streamfw.outbox import Outbox, Tracked
+from streamfw_kafka import KafkaBroker
+from streamfw_postgres import PostgresBroker, Queue, Wal
+from streamfw_rabbit import PostgresOffsets, Stream
+
+from .ledger import BAD, LATE, MAIN, OTHER, Item
+from .oracle import PER, RATE, RUNNING
+
+SHORT, LONG = 3.0, 600.0  # leases that the scenario lets end, and those that no load may end
+OPEN = 0.5  # seconds that a slow transaction stays open
+WEB, VICTIM = "web", "victim"  # the app that only publishes, and the replica that is killed
+_LIMITS = {"none": None, "running": Limit(RUNNING), "rate": Limit(RATE, per=PER), "key": Limit(1, by="key")}
+_TRACES = TracerProvider(shutdown_on_exit=False)
+
+
+class Failure(Exception):
+    pass
+
+
+class Hopeless(Exception):
+    pass
+
+
+async def layer(message, call_next):
+    await asyncio.sleep(0)
+    return await call_next(message)
+
+
+class Service:
+    """One app. Its `role` is a group of the ledger, or `WEB`."""
+
+    def __init__(self, case, site, ledger, role, replica=None):
+        self.case, self.site, self.ledger, self.role, self.replica = case, site, ledger, role, replica or role
+        self.name = "item" if case.source == "wal" else site.name
+        self.requests, self.effects = f"{site.name}_requests", f"{site.name}_effects"
+        self.store = "db" if "db" in site.urls or role == OTHER else "default"
+        self._lease = SHORT if case.event == "outage" or replica == VICTIM else LONG
+        layers = [layer] if case.layers == "middleware" else []
+        tracked = []
+        if case.outbox == "tracked" and role != LATE:
+            tracked = [Tracked("db", [self.name], again=SHORT if case.crashes else LONG)]
+        inbox = [self._inbox()] if case.inbox != "none" and role != WEB else []
+        self.app = App(
+            name=f"{role}{site.name}",
+            brokers=self._brokers(),
+            middleware=layers + (inbox if case.inbox_on == "app" else []),
+            publish_middleware=layers + tracked,
+            outbox=self._outbox(),
+            tracer=OtelTracer(_TRACES) if case.layers == "tracing" else None,
+            watchdog=None,  # the event loop is shared with other cases
+            drain_timeout=120,
+        )
+        if role != WEB:
+            self._subscribe(inbox if case.inbox_on == "subscriber" else [], tracked)
+        elif case.in_kafka:
+
+            @self.app.subscriber(self.effects, dead_letter=None)
+            async def effect(item: Item):
+                ledger.note("effect", item)
+
+    # -- declaring
+
+    def _brokers(self):
+        case, urls = self.case, self.site.urls
+        slots = self.role != WEB and "wal" in (case.source, case.outbox)
+        poll = 1.0 if case.commits == "slow" else 0.25  # frequent polls would hide a claim that misses a late commit
+        options = {"lease": self._lease, "poll": poll, "pool_size": 20, "command_timeout": 60, "connect_timeout": 60}
+        brokers = {name: PostgresBroker(urls[name], auto_migrate=slots, **options) for name in self.site.direct}
+        if self.role == WEB:
+            brokers.pop("marks", None)
+        if self.role == OTHER:
+            return {"db": brokers.get("default"), **brokers, "default": f"memory://other{self.site.name}"}
+        if case.source == "kafka":
+            brokers["default"] = KafkaBroker(
+                urls["default"],
+                create_topics=True,
+                partitions=2,
+                session_timeout=2 * SHORT if self.replica == VICTIM else 120,
+                rebalance_drain=30,
+                fetch_wait=0.5,
+            )
+        return {"default": urls.get("default", f"memory://{self.site.name}"), **brokers}
+
+    def _inbox(self):
+        case = self.case
+        own = case.transaction == "own" and (case.on_postgres or case.source == "memory") and self.role != OTHER
+        store = "marks" if case.marks == "other" else "default" if own else self.store
+        if self.role == OTHER:
+            return Inbox(store, keep=timedelta(seconds=1))
+        return Inbox(store, case.inbox, lease=self._lease)
+
+    def _outbox(self):
+        if not self.case.relayed or self.role == LATE:
+            return None
+        options = {"always": self.case.outbox == "always", "relay": self.role != WEB}
+        if self.case.outbox == "wal":
+            options |= {"emit": True, "group": f"{OTHER if self.role == OTHER else MAIN}{self.site.name}"}
+        return Outbox("db", backoff=Backoff(first=0.1, max=1), **options)
+
+    def _source(self, name):
+        case = self.case
+        if case.source == "wal":
+            return Wal(name)
+        if case.source == "stream":
+            return Stream(name, store=PostgresOffsets(self.site.direct["db"].dsn, schema="offsets", timeout=60))
+        if case.on_postgres:
+            history = timedelta(days=1) if case.queue == "history" else None
+            return Queue(name, form=case.source, fair=case.queue == "fair", history=history)
+        return name
+
+    def _subscribe(self, inbox, tracked):
+        case = self.case
+        order = "key" if case.order == "key" else None
+        if self.role == OTHER:
+            self.app.subscriber(self.name, ordered_by=order, middleware=inbox + tracked)(self._handler("single", False))
+            return
+        own = "default" if case.source in ("memory", "wal") else True
+        options = {
+            "workers": int(case.workers),
+            "ordered_by": order,
+            "transactional": {"none": False, "own": own, "store": "db"}[case.transaction],
+            "attempts": 500,
+            "backoff": Backoff(first=0.2, max=1),
+            "on_error": {Hopeless: DeadLetter},
+        }
+        self.handler = self.app.subscriber(
+            self._source(self.name),
+            batch=Batch(3, wait=0.02) if case.handler == "batch" else None,
+            limit=_LIMITS[case.limit] if self.role == MAIN else None,
+            middleware=inbox + tracked,
+            **options,
+        )(self._handler(case.handler, case.in_sql))
+        if case.publisher == "handler" and self.role == MAIN:
+
+            async def front(item: Item):
+                await self._pass_on(item, None)
+
+            async def front_in_sql(item: Item, sql: Annotated[Any, UnitConnection]):
+                await self._pass_on(item, sql)
+
+            mark = self.app.subscriber(self._source(self.requests), middleware=inbox, **options)
+            mark(front_in_sql if case.in_sql else front)
+
+    def _handler(self, kind, in_sql):
+        async def single(item: Item, message: Message):
+            if message.name != self.name:
+                self._note("misnamed", item, text=message.name)
+            await self._handle([item], None)
+
+        async def single_in_sql(item: Item, sql: Annotated[Any, UnitConnection]):
+            await self._handle([item], sql)
+
+        async def batch(items: list[Item]):
+            await self._handle(items, None)
+
+        async def batch_in_sql(items: list[Item], sql: Annotated[Any, UnitConnection]):
+            await self._handle(items, sql)
+
+        def blocking(item: Item):
+            with self._call([item]):
+                time.sleep(0.01)
+                while self._holds([item]):
+                    time.sleep(0.05)
+                self._finish([item])
+
+        forms = {"single": (single, single_in_sql), "batch": (batch, batch_in_sql), "def": (blocking, blocking)}
+        return forms[kind][in_sql]
+
+    # -- handling
+
+    def _note(self, kind, *items, **facts):
+        self.ledger.note(kind, *items, group=self.role, replica=self.replica, **facts)
+
+    @contextmanager
+    def _call(self, items):
+        call = secrets.token_hex(4)
+        self._note("begin", *items, call=call)
+        try:
+            yield
+        finally:
+            self._note("end", call=call)
+
+    def _holds(self, items):
+        return self.role == MAIN and any(item.act == "hold" for item in items) and not self.ledger.of("released")
+
+    def _first_time(self, items, step):
+        """Return True once for each item whose transaction shall end as the case's `commits` say."""
+        if self.role != MAIN or self.case.transaction == "none":
+            return False
+        acted = self.ledger.by_item("acted", step)
+        if new := [item for item in items if item.act == self.case.commits and item not in acted]:
+            self.ledger.note("acted", *new, group=step)
+        return bool(new)
+
+    async def _spoil(self, sql):
+        if self.case.commits == "rollback" or sql is None:
+            raise Failure("rolled back")
+        await sql.execute("insert into cut default values")
+
+    async def _handle(self, items, sql):
+        with self._call(items):
+            await asyncio.sleep(0.01)
+            for item in items if self.role == MAIN else ():
+                if sql is not None:
+                    await sql.execute("insert into effect (item) values ($1)", msgspec.json.encode(item).decode())
+                elif self.case.in_kafka:
+                    await self.app.publish(self.effects, item, key=item.key)
+            while self._holds(items):  # noqa: ASYNC110, another process may write the ledger
+                await asyncio.sleep(0.05)
+            if self._first_time(items, "handle"):
+                if self.case.commits != "slow":
+                    self._note("failed", *items)
+                    return await self._spoil(sql)
+                await asyncio.sleep(OPEN)
+            self._finish(items)
+
+    def _finish(self, items):
+        bad = [item for item in items if item.key == BAD and self.role == MAIN]
+        if bad and self.case.transaction != "none":
+            bad = items
+        if good := [item for item in items if item not in bad]:
+            self._note("handled", *good)
+        if bad:
+            error = Hopeless("for good") if self.ledger.of("give up") else Failure("for now")
+            self._note("failed", *bad, text=str(error))
+            raise PartialFailure({place: error for place, item in enumerate(items) if item in bad}) if good else error
+
+    async def _pass_on(self, item, sql):
+        """Publish from a handler, with the id that the request had at its own name."""
+        case, acts = self.case, self._first_time([item], "front")
+        if acts and case.commits != "slow":
+            if case.transaction == "own" or case.outbox != "none":  # otherwise a publish is sent at once
+                ghost = Item(item.key, -item.number)
+                self._note("undone", ghost)
+                await self.app.publish(self.name, ghost, key=item.key)
+            return await self._spoil(sql)
+        await self.app.publish(self.name, item, key=item.key, message_id=id_of(item))
+        if acts:
+            await asyncio.sleep(OPEN)
+
+
+def id_of(item):
+    """Return a message id. Both apps on a database use the same ones."""
+    return f"{item.key}-{item.number}"

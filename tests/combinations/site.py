@@ -1,0 +1,129 @@
+"""The shared servers, and the part of them that one case owns."""
+
+import asyncio
+import secrets
+from collections import Counter
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import asyncpg
+from aiokafka.admin import AIOKafkaAdminClient
+
+from streamfw_postgres import PostgresBroker, migrate
+from tests.services import kafka, postgres, rabbit
+from tests.services.proxy import Proxy
+
+_SETTINGS = {
+    "max_connections": "900",
+    "max_wal_senders": "150",
+    "max_replication_slots": "150",
+    "scram_iterations": "1",  # a login would be the largest cost of a case
+    "autovacuum": "off",
+    "jit": "off",
+}
+_TABLES = """
+create table effect (place serial, item text);
+create table item (key text primary key, number int, app text, act text);
+create table cut ();  -- a row in it ends the connection when its transaction is about to commit
+create function cut() returns trigger language plpgsql as
+  'begin perform pg_terminate_backend(pg_backend_pid()), pg_sleep(60); return null; end';
+create constraint trigger cut after insert on cut initially deferred for each row execute function cut();
+"""
+
+
+@dataclass
+class Servers:
+    postgres: postgres.Postgres
+    kafka: kafka.Kafka | None
+    rabbit: rabbit.Rabbit | None
+
+
+@contextmanager
+def servers(directory, sources=("kafka", "rabbit")):
+    """Provide the servers for these sources. Postgres is the suite's own, because it needs many connections."""
+    with ExitStack() as stack:
+        server = stack.enter_context(postgres.own(postgres.NEWEST, directory, settings=_SETTINGS)).facts
+        asyncio.run(_make_template(server))
+        yield Servers(
+            server,
+            stack.enter_context(kafka.shared(kafka.ONE, directory)) if "kafka" in sources else None,
+            stack.enter_context(rabbit.shared(directory)) if {"rabbit", "stream"} & set(sources) else None,
+        )
+
+
+async def _make_template(server):
+    async with asyncpg.create_pool(server.dsn, min_size=1) as sql:
+        await sql.execute(f"alter role current_user password '{server.password}'")
+        await sql.execute("create database prepared")
+    await migrate(PostgresBroker(server.named("prepared").dsn))
+    async with asyncpg.create_pool(server.named("prepared").dsn, min_size=1) as sql:
+        await sql.execute(_TABLES)
+
+
+def databases_of(case):
+    """Return the names of the case's brokers on Postgres. Each has a database."""
+    apart = case.transaction == "store" or case.outbox != "none"
+    stores = case.inbox != "none" or case.neighbours == "app" or case.source == "stream"
+    needed = {"default": case.on_postgres, "db": apart or (stores and not case.on_postgres)}
+    return [name for name, yes in {**needed, "marks": case.marks == "other"}.items() if yes]
+
+
+@dataclass
+class Site:
+    """Addresses by broker. Apps use `urls`. `direct` leads to the same databases, and has no outage."""
+
+    name: str
+    ledger: Path
+    urls: dict[str, str] = field(default_factory=dict)
+    direct: dict[str, postgres.Postgres] = field(default_factory=dict)
+
+
+@asynccontextmanager
+async def site_of(case, servers, admin, ledger):
+    """Yield a new site, and the proxy before its databases if the case has an outage."""
+    site, proxy = Site(f"c{secrets.token_hex(5)}", ledger), None
+    async with AsyncExitStack() as stack:
+        server = servers.postgres
+        if case.event == "outage":
+            proxy = await stack.enter_async_context(Proxy.to_unix(server.sockets, server.port))
+            server = server.at(proxy.host, proxy.port)
+        for broker in databases_of(case):
+            name = f"{site.name}_{broker}"
+            await admin.execute(f"create database {name} template prepared strategy file_copy")
+            stack.push_async_callback(_drop, admin, name)
+            site.urls[broker], site.direct[broker] = server.named(name).dsn, servers.postgres.named(name)
+        if case.source == "kafka":
+            site.urls["default"] = servers.kafka.url
+            stack.push_async_callback(_delete_topics, servers.kafka, site.name)
+        elif case.source in ("rabbit", "stream"):
+            vhosts = rabbit.Vhosts(servers.rabbit, "combinations")
+            vhost = await asyncio.to_thread(vhosts.create)
+            stack.push_async_callback(asyncio.to_thread, vhosts.drop, vhost)
+            site.urls["default"] = vhost.url
+        yield site, proxy
+
+
+async def _drop(admin, name):
+    readers = "select pg_terminate_backend(active_pid, 60000) from pg_replication_slots where database = $1"
+    await admin.execute(readers, name)
+    await admin.execute(f"drop database {name} with (force)")
+
+
+async def _delete_topics(server, prefix):
+    admin = AIOKafkaAdminClient(bootstrap_servers=server.bootstrap)
+    try:
+        await admin.start()
+        await admin.delete_topics([name for name in await admin.list_topics() if name.startswith(prefix)])
+    finally:
+        await admin.close()
+
+
+async def rows_in(connections):
+    """Count the rows of all of streamfw's tables, also of those that this suite does not know."""
+    rows = Counter()
+    for sql in connections:
+        tables = await sql.fetch("select tablename from pg_tables where schemaname = 'streamfw'")
+        counts = " union all ".join(f"select '{name}', count(*) from streamfw.{name}" for (name,) in tables)
+        rows.update(dict(map(tuple, await sql.fetch(counts))))
+    return +rows

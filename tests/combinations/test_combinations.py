@@ -1,0 +1,54 @@
+"""Every pair of features keeps the guarantees, or is refused at build."""
+
+import random
+from pathlib import Path
+
+import pytest
+
+from tests.services.postgres import Postgres
+
+from .cases import IMPOSSIBLE, REFUSED, Case, completed, pairs_of, pairwise, random_cases
+from .ledger import MAIN
+from .running import run
+from .service import Service
+from .site import Site, databases_of, servers
+
+ONCE_BROKEN = [  # these need more than two values
+    "source=lease using=asyncpg commits=slow order=key",
+    "source=memory using=asyncpg outbox=always commits=slow order=key",
+    "source=memory transaction=store commits=cut inbox=done",
+    "source=lease publisher=many using=scoped layers=middleware",
+    "source=rabbit publisher=foreign inbox=done",
+    "source=memory inbox=done neighbours=app",
+    "source=lease event=kill order=key",
+]
+
+
+@pytest.mark.timeout(1800)
+def test_every_pair_of_values(services_directory, tmp_path):
+    cases = pairwise()
+    assert set().union(*map(pairs_of, random_cases(1, 300))) <= set().union(*map(pairs_of, cases))
+    with servers(services_directory) as running:
+        failures, _ = run([*cases, *map(Case.parse, ONCE_BROKEN)], running, tmp_path, processes=2)
+    assert not failures, f"{len(failures)} cases failed:\n" + "\n".join(failures)
+
+
+@pytest.mark.parametrize(("pattern", "reason"), REFUSED)
+def test_build_refuses_with_the_listed_reason(pattern, reason):
+    rng = random.Random(1)
+    others = [other for other, _ in REFUSED + IMPOSSIBLE if other is not pattern]
+    unused = Postgres(host="127.0.0.1", port=1, user="u", password="p", database="d", sockets=Path())
+    for _ in range(5):
+        case = completed({axis: rng.choice(sorted(values)) for axis, values in pattern.items()}, rng, others)
+        direct = {name: unused.named(name) for name in databases_of(case)}
+        url = {"kafka": "kafka://127.0.0.1:1", "memory": "memory://"}.get(case.source, "amqp://127.0.0.1:1")
+        site = Site("refused", Path(), {"default": url} | {name: one.dsn for name, one in direct.items()}, direct)
+        with pytest.raises(ExceptionGroup) as refusal:
+            Service(case, site, None, MAIN).app.build()
+        assert any(reason in str(error) for error in refusal.value.exceptions), case
+
+
+def test_a_line_names_its_case():
+    assert [Case.parse(str(case)) for case in random_cases(3, 20)] == random_cases(3, 20)
+    with pytest.raises(ValueError, match="order=yes: choose from none, key"):
+        Case.parse("order=yes")

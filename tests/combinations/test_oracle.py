@@ -1,0 +1,71 @@
+"""The oracle can fail: each rule has ledgers that break it, and no other rule."""
+
+from contextlib import closing
+
+import pytest
+
+from .cases import Case
+from .ledger import LATE, OTHER, Item, Ledger
+from .oracle import LOG_LINES, RATE, judge
+
+A, B, C, FOREIGN = Item("a", 1), Item("a", 2), Item("c", 3), Item("a", 1, OTHER)
+MANY = [Item("a", number) for number in range(RATE + 1)]
+
+
+def fact(kind, *items, **facts):
+    return [(kind, items, facts)]
+
+
+def sent(*items):
+    return [(kind, (item,), {}) for item in items for kind in ("publishing", "committing", "committed")]
+
+
+def ran(*items, steps=("begin", "handled", "end"), **facts):
+    return [(kind, (item,), {"call": repr(item), **facts}) for item in items for kind in steps]
+
+
+def together(*items):
+    return ran(*items, steps=["begin"]) + ran(*items, steps=["handled", "end"])
+
+
+KILLED = sent(A) + ran(A, replica="victim") + fact("killed", replica="victim") + ran(A)
+LEDGERS = [  # the rule that breaks (0: none), the case, the ledger
+    (0, "order=key limit=key", sent(A, B, C) + together(A, C) + ran(B)),
+    (0, "order=key", fact("publishing", A) + sent(B) + fact("committed", A) + ran(B, A)),
+    (0, "", sent(A) + fact("failed", A, text="for good") + fact("dead", A) + fact("rows", text="message", count=1)),
+    (0, "event=kill", KILLED),
+    (0, "publisher=unique", sent(A, B) + ran(A)),
+    (1, "", sent(A, B) + ran(A)),
+    (1, "", sent(A) + fact("dead", A)),
+    (1, "neighbours=group", sent(A, B) + ran(A, B) + ran(A, group=LATE)),
+    (1, "transaction=store", sent(A) + ran(A)),
+    (1, "publisher=unique", sent(A) + ran(A) + sent(B)),
+    (1, "publisher=replace", sent(A, B) + ran(A)),
+    (2, "", fact("undone", A) + ran(A)),
+    (2, "neighbours=app", sent(FOREIGN) + ran(FOREIGN) + ran(FOREIGN, group=OTHER)),
+    (2, "", sent(A) + ran(A) + fact("misnamed", A, text="elsewhere")),
+    (3, "order=key", sent(A, B) + ran(B, A)),
+    (3, "order=key transaction=own", sent(A, B) + ran(A, B) + fact("effect", B, A)),
+    (4, "", sent(A) + ran(A, A)),
+    (4, "event=kill", KILLED + ran(A)),
+    (4, "event=kill transaction=own", KILLED + fact("effect", A, A)),
+    (4, "event=outage", fact("recovered") + sent(A) + ran(A, A)),
+    (5, "event=failing", sent(A) + fact("give up", A) + ran(A)),
+    (6, "limit=running", sent(A, B, C) + together(A, B, C)),
+    (6, "limit=key", sent(A, B) + together(A, B)),
+    (6, "limit=rate", sent(*MANY) + ran(*MANY)),
+    (7, "", fact("health", count=500)),
+    (7, "event=outage", fact("away") + fact("health", count=200) + fact("back")),
+    (7, "", fact("health", count=503) + fact("finished")),
+    (8, "", fact("rows", text="tracked", count=1)),
+    (8, "", fact("log", text="again") * (LOG_LINES + 1)),
+]
+
+
+@pytest.mark.parametrize(("rule", "line", "entries"), LEDGERS)
+def test_a_ledger_breaks_its_rule(rule, line, entries, tmp_path):
+    with closing(Ledger(tmp_path / "ledger")) as ledger:
+        for kind, items, facts in entries:
+            ledger.note(kind, *items, time=1.0, **facts)
+        broken = [fault.partition(":")[0] for fault in judge(Case.parse(line), ledger)]
+    assert broken == ([f"rule {rule}"] if rule else [])
