@@ -12,7 +12,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.services.postgres import run_directory
+from tests.services._homes import keep_files_in_memory, run_directory
 
 from .cases import AXES, IMPOSSIBLE, REFUSED, Case, pairwise, random_cases
 from .running import AT_ONCE, PATIENCE, run
@@ -48,6 +48,7 @@ def main():
         cases = _cases(options)
     except ValueError as error:
         parser.error(str(error))
+    keep_files_in_memory()
     directory = Path(tempfile.mkdtemp(prefix="streamfw-combinations-"))
     with servers(run_directory(f"combinations-{os.getpid()}"), {case.source for case in cases}) as running:
         pace = {"processes": options.processes, "at_once": options.at_once, "patience": options.patience}
