@@ -23,7 +23,6 @@ from streamfw.declaration import DEFAULT_DEAD_LETTER, Declaration, PublishTarget
 from streamfw.errors import BuildError, ConfigError, StreamError, located
 from streamfw.functions import location_of, name_of, place_of
 from streamfw.lifespan import may_yield
-from streamfw.limit import limits_of
 from streamfw.memory.broker import MemoryBroker
 from streamfw.middleware import Call, Middleware, compose, compose_batch
 from streamfw.observe.logs import SubscriberLog
@@ -53,6 +52,7 @@ from .components import (
 )
 from .declaration_checks import codec_mistake, middleware_mistakes, option_mistakes
 from .honoured import unhonoured
+from .limits import limit_mistakes, limiter_of
 from .outbox_use import OutboxUse
 from .placement import placement_mistakes, run_elsewhere
 from .signature import Compiled, compile_call, returned
@@ -189,8 +189,9 @@ class Builder:
         if broker is None or not sound:
             self._signature_only(d)
             return None
-        limits = limits_of(d.limit)
-        limiter = Limiter(limits) if limits else None
+        for mistake in limit_mistakes(d, self._brokers):
+            self._wrong(d, mistake)
+        limiter = limiter_of(d, self._connection)
         subscription = self._subscription(d, limiter)
         self._check_queue(d, subscription, broker.queue_of(subscription))
         capabilities = broker.capabilities_of(subscription)
@@ -221,7 +222,7 @@ class Builder:
         for mistake in d.source.mistakes():
             self._wrong(d, mistake)
         group = d.group if d.group is not None else self._settings.name
-        name = f"schedule.{group}.{_handler_name(d)}"
+        name = f"schedule.{group}.{d.source.identity or _handler_name(d)}"
         broker = self._brokers.get(d.broker)
         if broker is not None and not broker.capabilities.schedules:
             stores = [each for each, one in self._brokers.items() if one.capabilities.schedules]
@@ -468,7 +469,7 @@ class Builder:
         for one in declared:
             d = _overridden(one, self._overrides(one))
             group = d.group if d.group is not None else self._settings.name
-            name = f"schedule.{_handler_name(d)}" if isinstance(d.source, Schedule) else d.name
+            name = f"schedule.{d.source.identity or _handler_name(d)}" if isinstance(d.source, Schedule) else d.name
             key = (d.broker, name, group)
             if d.name and key in seen:
                 own = "queue" if isinstance(d.source, NamesQueue) else "group="
