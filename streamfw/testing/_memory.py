@@ -138,7 +138,7 @@ class StandInConnection(MemoryConnection):
             return
         try:
             async with self._stand_in.transaction() as connection:
-                unit = MemoryTransaction(self, connection)
+                unit = MemoryTransaction(self, connection, self.preview)
                 finished = False
 
                 async def note(outcome: Outcome) -> None:

@@ -1,6 +1,7 @@
 """The inbox on real servers: failed commits, neighbours, earlier releases, and messages of other publishers."""
 
 import asyncio
+import json
 import logging
 import time
 from datetime import timedelta
@@ -19,7 +20,7 @@ from streamfw.memory import MemoryBroker
 from streamfw.unit_of_work import after_commit
 from streamfw_postgres import PostgresBroker
 from streamfw_postgres.schema.identifiers import placed
-from streamfw_postgres.schema.inbox import INBOX
+from streamfw_postgres.schema.inbox import INBOX, InboxStatements
 from streamfw_postgres.schema.migrations import Part, apply
 from streamfw_rabbit import MemoryOffsets, RabbitQueue, Stream
 from tests.helpers import eventually
@@ -200,6 +201,19 @@ async def test_an_outage_shows_in_health_and_not_all_over_the_log(database, mode
     assert sum(record.levelno >= logging.WARNING for record in caplog.records) < 15
 
 
+async def test_looking_for_old_marks_reads_none_that_must_stay(sql):
+    await apply(sql, "streamfw", INBOX)
+    await sql.execute("""
+        insert into streamfw.inbox (consumer, message_id, marked_at, keep)
+        select 'h/orders', n, now() - interval '2 days', case when n % 2 = 0 then interval '30 days' end
+        from generate_series(1, 10000) n; analyze streamfw.inbox""")
+    ((plan,),) = await earlier(
+        sql, f"explain (analyze, buffers, format json) {InboxStatements.EXPIRE}", 60, 2000, ["g"]
+    )
+    top = json.loads(plan)[0]["Plan"]
+    assert top["Shared Hit Blocks"] + top["Shared Read Blocks"] < 20, plan
+
+
 class Positioned(Delivery):
     def id_is_position(self):
         return True
@@ -235,13 +249,17 @@ async def test_a_kafka_topic_that_is_created_again(kafka, database):
     await kafka_apps.fill(kafka, name, [b"1", b"2", b"3"], partition=0)
     async with app.running():
         await acked(app, 3)
-    async with AIOKafkaAdminClient(bootstrap_servers=kafka.bootstrap) as admin:
+    admin = AIOKafkaAdminClient(bootstrap_servers=kafka.bootstrap)
+    await admin.start()
+    try:
         await admin.delete_topics([name])
 
         async def created():
             return not (await admin.create_topics([NewTopic(name, 1, 1)])).topic_errors[0][1]
 
         await eventually(created, 60)
+    finally:
+        await admin.close()
     await kafka_apps.fill(kafka, name, [b"1", b"5", b"6", b"7"], partition=0)
     async with app.running():
         await acked(app, 4)

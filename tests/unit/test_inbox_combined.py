@@ -76,6 +76,22 @@ async def test_a_publish_in_memory_is_rolled_back():
         assert [one.waiting for one in await app.connection().queues() if one.name == "sold"] == [1]
 
 
+async def test_a_publish_in_a_memory_transaction_is_answered_at_once():
+    answers = []
+
+    @subscriber("orders", transactional="default")
+    async def handle(order: int) -> None:
+        answers.extend([(await app.publish_unique("sold", order, key)).how for key in "abb"])
+        answers.extend(type(one).__name__ for one in await app.publish_many("sold", ["much too long"]))
+
+    async with App(handle, broker=MemoryBroker(max_body=5)).running() as app:
+        await app.publish_unique("sold", 0, "a")
+        await app.publish("orders", 1)
+        await acked(app, 1)
+        assert [one.waiting for one in await app.connection().queues() if one.name == "sold"] == [2]
+    assert answers == ["kept", "new", "kept", "TooLarge"]
+
+
 async def test_a_claim_is_renewed_during_a_drain():
     db, inbox, began, renewed = MemoryBroker(), Inbox("db", "claim", lease=0.06), asyncio.Event(), []
 
