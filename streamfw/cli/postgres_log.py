@@ -9,7 +9,7 @@ import typer
 
 from streamfw.broker import Broker
 
-from .brokers import broker_of_kind, on_broker, places_of
+from .brokers import broker_of_kind, on_broker, places_to_change
 from .output import AppOption, AsJson, BrokerUrl, CommandError, cell, console, number, reporting, say, say_json, table
 from .typer_help import Program
 
@@ -24,8 +24,8 @@ def add_to(commands: Program) -> None:
         commands.command(command.__name__)(command)
 
 
-def _postgres(url: str | None, app: str | None) -> Broker:
-    return broker_of_kind(url, "Postgres", "postgres://..", app)[1]
+def _postgres(url: str | None, app: str | None, name: str | None = None) -> Broker:
+    return broker_of_kind(url, "Postgres", "postgres://..", app, name)[1]
 
 
 @reporting
@@ -38,7 +38,7 @@ def wal(
     if app is None:
         raise CommandError("--app MODULE:APP is needed, because its subscribers say which tables they read")
     steps: list[str] = []
-    for place in places_of(broker, app):
+    for place in places_to_change(broker, app):
         if any(hasattr(one.source, "slot_of") for one in place.subscriptions):
             steps += on_broker(place.broker, methodcaller("prepare_log", place.subscriptions, plan))
     if plan:
@@ -66,7 +66,10 @@ def slots(
         if not yes:
             typer.confirm(f"Drop {drop}? Its reader misses all changes until it has a new slot", abort=True)
         on_broker(target, methodcaller("drop_slot", drop))
-        say(f"Dropped {drop}.")
+        if json:
+            say_json({"dropped": drop})
+        else:
+            say(f"Dropped {drop}.")
         return
     found = on_broker(target, methodcaller("slots"))
     if json:
@@ -99,7 +102,7 @@ def copy(
     app: AppOption = None,
 ) -> None:
     """Deliver the existing rows of a table again, while its changes go on."""
-    found = on_broker(_postgres(broker, app), methodcaller("copy_again", name))
+    found = on_broker(_postgres(broker, app, name), methodcaller("copy_again", name))
     if not found:
         raise CommandError(f"no subscriber has copied {name!r}: it needs Wal({name!r}, snapshot=True)")
     say(f"The rows of {name} are delivered again for {', '.join(found)}.")
