@@ -20,6 +20,7 @@ from typing import Any, Literal
 from streamfw.broker import Connection, Delivery, Health, Settlement, Source
 from streamfw.brokerkit.backoff import backoff
 from streamfw.brokerkit.signal import Signal
+from streamfw.deprecated.members import renamed_method
 from streamfw.errors import BrokerClosed, BrokerError, SettleError
 from streamfw.observe.logs import SubscriberLog
 from streamfw.outcome import RELEASE, SETTLED, DeadLetter, Drop, NotBegun, NotYet, Outcome, Release, Retry
@@ -42,6 +43,7 @@ REST = (0.5, 1.5)  # seconds before the next transaction after one failed to ope
 OPENING = "opening transactions"
 
 
+@renamed_method("vouch", "claims_valid_for", look="check")
 class Pump:
     """Runs one subscriber. `failed` is called once with the error that ends it."""
 
