@@ -45,6 +45,9 @@ class PublishesInTransaction(Protocol):
     async def publish(self, connection: Pooled, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """Publish on this connection, in its transaction."""
 
+    async def execute(self, connection: Pooled, sql: str, values: Sequence[object]) -> None:
+        """Execute a statement in its transaction."""
+
     async def emit(self, connection: Pooled, messages: Sequence[Outgoing], group: str) -> Sequence[PublishError | None]:
         """Write into the log, in its transaction."""
 

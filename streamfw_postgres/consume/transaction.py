@@ -47,6 +47,10 @@ class PooledTransaction(UnitOfWork):
         """See `UnitOfWork.belongs_to`."""
         return connection is self._home
 
+    async def execute(self, sql: str, values: Sequence[object]) -> None:
+        """See `UnitOfWork.execute`."""
+        await self._publisher.execute(self.connection, sql, values)
+
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `UnitOfWork.publish`."""
         return await self._publisher.publish(self.connection, messages)

@@ -64,6 +64,10 @@ class LockedTransaction(UnitOfWork):
         """See `UnitOfWork.belongs_to`."""
         return self._source.belongs_to(connection)
 
+    async def execute(self, sql: str, values: Sequence[object]) -> None:
+        """See `UnitOfWork.execute`."""
+        await self._publisher.execute(self.connection, sql, values)
+
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `UnitOfWork.publish`."""
         return await self._publisher.publish(self.connection, messages)
