@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import Any, TypeVar
 
 import asyncpg
@@ -22,6 +23,7 @@ import asyncpg
 from streamfw.errors import BrokerClosed, BrokerError, BrokerUnavailable
 from streamfw_postgres.errors import DRIVER_ERRORS, breaks_connection, translated
 
+from .deadline import Deadline
 from .settings import Session, own_settings
 
 __all__ = ["Connector", "Cut", "DedicatedConnection"]
@@ -94,7 +96,7 @@ class DedicatedConnection:
             connection = self._connection
             if connection is None or connection.is_closed():
                 connection = await self._connected()
-            timer = asyncio.get_running_loop().call_later(timeout or self._timeout, self._expire, connection)
+            timer = Deadline(timeout or self._timeout, partial(self._expire, connection))
             self.statements += 1
             try:
                 return await work(connection)

@@ -10,6 +10,7 @@ import asyncpg
 from streamfw.errors import BrokerClosed, BrokerUnavailable
 from streamfw_postgres.errors import DRIVER_ERRORS, translated
 
+from .deadline import Deadline
 from .dedicated import Connector
 from .settings import Isolation, Pooled
 
@@ -64,9 +65,9 @@ class HandlerPool:
                 )
             return self._pool
 
-    def deadline(self, connection: Pooled) -> asyncio.TimerHandle:
+    def deadline(self, connection: Pooled) -> Deadline:
         """Start a timer that ends the connection, for our own statements in a handler's transaction."""
-        return asyncio.get_running_loop().call_later(self._timeout, end, connection)
+        return Deadline(self._timeout, lambda: end(connection))
 
     async def release(self, connection: Pooled) -> None:
         """Return a connection to the pool. It is closed if a transaction is still open."""

@@ -103,6 +103,16 @@ class Session(asyncpg.Connection):
         self.answered = await super().execute(query, *args, timeout=timeout)
         return self.answered
 
+    async def _do_execute(self, *args: object, **options: object) -> object:
+        """Every statement with arguments passes here. If the connection is terminated between preparing and executing
+        it, asyncpg uses the protocol that it has just dropped."""
+        try:
+            return await super()._do_execute(*args, **options)  # type: ignore[misc]
+        except AttributeError as error:
+            if not self.is_closed():
+                raise
+            raise asyncpg.InterfaceError("connection is closed") from error
+
     def send_along(self, sql: str) -> None:
         """Send `sql` together with the next command that has no arguments, in the same round trip."""
         self._along = sql
