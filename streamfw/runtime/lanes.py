@@ -21,6 +21,7 @@ from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 
 from streamfw.broker import Delivery
+from streamfw.brokerkit.pump_work import Waiting
 
 __all__ = ["Lanes"]
 
@@ -28,14 +29,15 @@ __all__ = ["Lanes"]
 class Lanes:
     """The lanes of one pump. `again` is called with a delivery when its time has come, by `clock`."""
 
-    __slots__ = ("_again", "_clock", "_passed", "_timers", "held", "table", "waiting")
+    __slots__ = ("_again", "_clock", "_passed", "_timers", "held", "retries", "table", "waiting")
 
     def __init__(self, again: Callable[[Delivery], None], clock: Callable[[], float] = time.monotonic) -> None:
         self.table: dict[Hashable, deque[Delivery] | None] = {}
         self.waiting: set[Hashable] = set()  # lanes whose first message waits for its timer
         self.held = 0
+        self.retries: set[int] = set()  # the messages that wait after a failure, and not for a limit
         self._passed: set[int] = set()  # waiting messages that have given up their lanes
-        self._timers: dict[int, tuple[asyncio.TimerHandle, Delivery]] = {}
+        self._timers: dict[int, tuple[asyncio.TimerHandle, Delivery, float]] = {}
         self._again, self._clock = again, clock
 
     def park(self, lane: Hashable, delivery: Delivery) -> None:
@@ -56,11 +58,13 @@ class Lanes:
         if lane in self.waiting:
             self.held += len(deliveries)
 
-    def wait(self, delivery: Delivery, seconds: float, keeps_lane: bool = True) -> None:
+    def wait(self, delivery: Delivery, seconds: float, keeps_lane: bool = True, retry: bool = True) -> None:
         """Keep `delivery` for `seconds`, then pass it to `again`. Without `keeps_lane`, its worker gives up the
         lane."""
         lane = delivery.lane
         self.held += 1
+        if retry:
+            self.retries.add(id(delivery))
         if not keeps_lane:
             self._passed.add(id(delivery))
         elif lane is not None:
@@ -71,7 +75,7 @@ class Lanes:
     def _set_timer(self, delivery: Delivery, due: float) -> None:
         pause = max(0.0, due - self._clock())
         timer = asyncio.get_running_loop().call_later(pause, self._due, delivery, due)
-        self._timers[id(delivery)] = (timer, delivery)
+        self._timers[id(delivery)] = (timer, delivery, due)
 
     def _due(self, delivery: Delivery, due: float) -> None:
         if self._clock() < due:
@@ -101,6 +105,7 @@ class Lanes:
 
     def _unhold(self, delivery: Delivery) -> None:
         self.held -= 1
+        self.retries.discard(id(delivery))
         if delivery.lane is not None and id(delivery) not in self._passed:
             self.waiting.discard(delivery.lane)
             self.held -= len(self.table.get(delivery.lane) or ())
@@ -124,11 +129,25 @@ class Lanes:
     def cancel(self, drop: Callable[[Delivery], bool]) -> tuple[list[Delivery], list[Delivery]]:
         """Stop waiting for matching deliveries. Return them, and the messages parked behind them, whose lanes are given
         up."""
-        gone = [delivery for _, delivery in self._timers.values() if drop(delivery)]
+        gone = [delivery for _, delivery, _ in self._timers.values() if drop(delivery)]
         for delivery in gone:
             self._timers.pop(id(delivery))[0].cancel()
             self._unhold(delivery)
         return gone, self.reopen([delivery for delivery in gone if self.has_lane(delivery)])
+
+    def take_waiting(self, wanted: Callable[[Delivery], bool]) -> list[Waiting]:
+        """Stop waiting for matching deliveries. Return them with the rest of their pauses. Call `take_parked` first.
+
+        Those that wait for a limit without a lane stay: they may wait for a running handler, and not for their timer.
+        """
+        now = self._clock()
+        taken = {
+            key: Waiting(delivery, max(0.0, due - now), delivery.lane is not None and key not in self._passed)
+            for key, (_, delivery, due) in self._timers.items()
+            if (key in self.retries or delivery.lane is not None) and not delivery.lost and wanted(delivery)
+        }
+        self.cancel(lambda delivery: id(delivery) in taken)
+        return list(taken.values())
 
     @property
     def behind(self) -> int:

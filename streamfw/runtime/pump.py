@@ -19,6 +19,7 @@ from typing import Any, Literal
 
 from streamfw.broker import Connection, Delivery, Health, Settlement, Source
 from streamfw.brokerkit.backoff import backoff
+from streamfw.brokerkit.pump_work import Waiting
 from streamfw.brokerkit.signal import Signal
 from streamfw.deprecated.members import renamed_method
 from streamfw.errors import BrokerClosed, BrokerError, SettleError
@@ -40,6 +41,7 @@ GRACE = 5.0  # seconds for the last settlements after the handlers' deadline
 CALM = 30.0  # seconds after which a reopened source counts as healthy
 PAUSE = (0.05, 0.5)  # seconds before an unsettled message is retried
 REST = (0.5, 1.5)  # seconds before the next transaction after one failed to open
+QUIET = 60.0  # seconds between two warnings about waiting messages
 OPENING = "opening transactions"
 
 
@@ -59,7 +61,8 @@ class Pump:
         self._free, self._to_settle, self._retry = Signal(), Signal(), Signal()
         self._done: list[Settlement] = []
         self._tasks: list[asyncio.Task[None]] = []
-        self._warned_held = self._warned_pause = False
+        self.on_crowded: Callable[[], None] | None = None
+        self._warned_held, self._warned_pause = -math.inf, False
         self._attempts = 0  # attempts to reopen the source since the last fetched message
         self._reopened = (0, -math.inf)  # count of fetched messages, and time, at the last reopening
         self._retries_here = not plan.capabilities.retry
@@ -233,6 +236,12 @@ class Pump:
             return Health(False, f"{what}: {error}")
         if overdue := self.worker_pool.overdue():
             return Health(False, overdue)
+        if self.on_crowded is None and self.lanes.retries and self._crowded:
+            return Health(
+                False,
+                f"{self.lanes.held} messages wait for a retry or behind one, so no others are fetched: mend the "
+                "failure, set attempts=, or raise held= and max_bytes=",
+            )
         return self.source.health()
 
     # -- fetch
@@ -279,9 +288,17 @@ class Pump:
             # Messages behind a busy key make room for others, so that idle workers get other keys.
             held += self.lanes.behind
             room = 0 if held >= self.plan.held else self._room_beside(held)
-        if held >= self.plan.held:
+        if not room and self.on_crowded is not None and self._crowded:
+            self.on_crowded()
+        elif held >= self.plan.held:
             self._warn_held(held)
         return room
+
+    @property
+    def _crowded(self) -> bool:
+        """True if the waiting messages alone leave no room, by their number or by their size."""
+        held = self.lanes.held
+        return held > 0 and (held >= self.plan.held or self.prefetch.room(0, held) <= 0)
 
     def _room_beside(self, held: int) -> int:
         """Fetch if half of the room is free, or if any is free and a worker is idle. So there are few and large
@@ -301,8 +318,8 @@ class Pump:
         return min(free, self.prefetch.at_once)
 
     def _warn_held(self, held: int) -> None:
-        if not self._warned_held:
-            self._warned_held = True
+        if self.plan.clock() >= self._warned_held + QUIET:
+            self._warned_held = self.plan.clock()
             text = "%d messages wait behind others of their key; fetching stops until there are fewer"
             self.log(logging.WARNING, text, held)
 
@@ -359,6 +376,8 @@ class Pump:
     def _settled(self, count: int, not_acked: int) -> None:
         self.counters.settled += count
         self.counters.acked += count - not_acked
+        if count > not_acked and OPENING in self.troubles:
+            self._trouble(OPENING, None)
         self._subtract_in_flight(count)
 
     def _settle_errors(self, errors: Sequence[SettleError], acknowledgements: int) -> None:
@@ -375,6 +394,8 @@ class Pump:
 
     def _subtract_in_flight(self, count: int) -> None:
         self.in_flight -= count
+        if not self.in_flight and OPENING in self.troubles:  # no message is left that would try it again
+            del self.troubles[OPENING]
         self._make_room()
 
     def _worker_idle(self) -> None:
@@ -399,7 +420,8 @@ class Pump:
             counters.retried += 1
             short = (outcome.after or 0.0) < caps.retry_after
             here = self._retries_here or short or self._keeps_lane(delivery)
-            if here or not self.source.can_retry(delivery):
+            comes_again = delivery.lost and self.on_crowded is not None  # it would only block its successor
+            if not comes_again and (here or not self.source.can_retry(delivery)):
                 if not self._stopping:  # otherwise it is left to the source, with those behind it in its lane
                     if outcome.counted:
                         delivery.attempt += 1
@@ -448,7 +470,7 @@ class Pump:
                 self._forget(delivery)
                 return False
             if not self._stopping:
-                self.lanes.wait(delivery, outcome.after)
+                self.lanes.wait(delivery, outcome.after, retry=False)
             return True
         if isinstance(outcome, NotBegun):
             pause = REST
@@ -465,7 +487,6 @@ class Pump:
 
     def _again(self, delivery: Delivery) -> None:
         """Run a delivery whose pause has ended."""
-        self._warned_held = False
         if self._stopping:
             return
         if self.lanes.has_lane(delivery):
@@ -545,6 +566,23 @@ class Pump:
         self.counters.released += len(taken)
         self._subtract_in_flight(len(taken))
         return taken
+
+    def take_waiting(self, wanted: Callable[[Delivery], bool]) -> Sequence[Waiting]:
+        """See `PumpWork`."""
+        held = self.worker_pool.shelf is not None
+        self.worker_pool.hold()
+        taken = self.lanes.take_waiting(wanted)
+        lanes = {one.delivery.lane for one in taken if one.holds_key}
+        self.in_flight -= len(taken)
+        behind = self.take_back(lambda delivery: delivery.lane in lanes)
+        if not held:
+            self.worker_pool.unhold()
+        return [*taken, *map(Waiting, behind)]
+
+    def at_work(self) -> Sequence[Delivery]:
+        """See `PumpWork`."""
+        running = [one for slot in self.worker_pool.slots if slot.message is not None for one in slot.messages]
+        return [*running, *(settlement.delivery for settlement in self._done)]
 
     def ended(self, outcome: Outcome, count: int) -> None:
         """See `streamfw.broker.PumpControl`."""
