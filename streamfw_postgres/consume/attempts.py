@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 
+from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerError
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
@@ -20,6 +21,7 @@ class Attempts:
 
     def __init__(self, role: DedicatedConnection, sql: str) -> None:
         self._role, self._sql = role, sql
+        self._trouble = Trouble(log, "storing the attempts of retried messages")
         self._noted: dict[int, PostgresDelivery] = {}
         self._writing: asyncio.Task[None] | None = None
 
@@ -36,8 +38,9 @@ class Attempts:
             try:
                 await self._role.count(self._sql, *columns)
             except BrokerError as error:
-                log.warning("the attempts of %d retried messages were not stored: %s", len(some), error)
+                self._trouble.failed(error)
                 return
+            self._trouble.worked()
 
     async def close(self) -> None:
         """Finish writing."""

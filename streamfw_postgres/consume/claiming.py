@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from operator import attrgetter
-from typing import Any
 
 import asyncpg
 import msgspec
@@ -19,10 +17,9 @@ from streamfw_postgres.schema.headers import ASKING
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .deliveries import Claim, OpenRows, PostgresDelivery, new_token
-from .hot_keys import HotKeys
+from .keyed_claims import KeyedClaims
 from .range_starts import RangeStarts
 from .settling import OutcomeWriter
-from .shards import Shards
 from .statements import Statements
 from .suspects import is_condemned, is_suspect, names, together
 
@@ -73,8 +70,9 @@ class Claimer:
         self.paused = False
         self.turn = FIRST_TURN
         """The turn of the last row that was claimed since the last tick, in a fair queue."""
-        self.shards: Shards | None = None
-        self.hot = HotKeys(out, range_starts)
+        self.keyed: KeyedClaims | None = None
+        self.spared: Callable[[], Mapping[int, str | None]] = dict
+        """Returns the ids of rows that a claim must leave alone, each with its key if that has to wait too."""
         # Four times the average body, so that few bodies exceed their share of the budget.
         self._typical = float(_UNSEEN)
         self._workers = subscription.workers * (subscription.batch or 1)
@@ -99,9 +97,7 @@ class Claimer:
         return await self._tick(self._role, self._sql.due, self._sql.due_ordered)
 
     async def _tick(self, role: DedicatedConnection, plain: str, ordered: str) -> asyncpg.Record:
-        if self.shards is None:
-            return await role.row(plain, self.consumer)
-        return await role.row(ordered, self.consumer, self._out.tokens(), self.shards.claimable)
+        return await (role.row(plain, self.consumer) if self.keyed is None else self.keyed.tick(role, ordered))
 
     async def ticked(self, row: asyncpg.Record) -> tuple[bool, bool, float | None]:
         """Correct the range starts by the answer of `look` or `due`. Return whether there are rows to claim, whether
@@ -113,9 +109,8 @@ class Claimer:
         if fair_time is not None:  # the group exists
             self._range_starts.fair_time = fair_time
             await self._move_turn(fair_time, idle=not priorities)
-        if more and self.shards is not None and more[0] is not None:
-            self._range_starts.none_before(more[0], priorities)
-        return bool(priorities), due >= 1000, next_due
+        claims = self.keyed is not None and await self.keyed.ticked(priorities, *more)
+        return claims or bool(priorities), due >= 1000, next_due
 
     async def _move_turn(self, known: int, idle: bool) -> None:
         """In a fair queue, tell publishers the turn of the last claimed row. `known`: what they know."""
@@ -139,13 +134,13 @@ class Claimer:
 
     async def _claimed(self, limit: int, max_bytes: int) -> Claimed:
         want, inline = self.budget(limit, max_bytes)
-        loop = asyncio.get_running_loop()
-        claim = Claim(new_token(), loop.time() + self._lease)
-        rows = await self._rows(want, claim, inline, loop.time())
+        claim = Claim(new_token(), time.monotonic() + self._lease)
+        rows, more = await self._rows(want, claim, inline)
         if not rows:
-            self.hot.starts.short()
+            if not more:
+                self._range_starts.short()
             self.cautious = False
-            return Claimed([], some=False)
+            return Claimed([], some=more)
         name, ordered = self._name, self._ordered
         batch = [
             PostgresDelivery(
@@ -160,6 +155,9 @@ class Claimer:
         self._out.add(batch)
         self.claimed(batch, priorities, len(batch) == want)
         try:
+            if self.keyed is not None and await self.keyed.misplaced(batch):
+                await self.give_back(batch)
+                return Claimed([])
             if None in [r[8] for r in rows]:
                 batch = await self._within(batch, claim, max_bytes)
             else:
@@ -184,31 +182,28 @@ class Claimer:
         """Move the range starts behind the claimed rows."""
         if batch[-1].priority >= FIRST_TURN:
             self.turn = batch[-1].priority
-            self.hot.starts.claimed(self.turn, batch[-1].id, full)
-            priorities = {priority for priority in priorities if priority < FIRST_TURN}
+        if self.keyed is not None:  # which has moved them
+            return
+        if batch[-1].priority >= FIRST_TURN:
+            self._range_starts.claimed(self.turn, batch[-1].id, full)
         for priority in priorities:
-            ids = (
-                [d.id for d in batch if d.priority == priority] if len(priorities) > 1 else [batch[0].id, batch[-1].id]
-            )
-            self.hot.starts.claimed(priority, max(ids), full, min(ids))
+            if priority < FIRST_TURN:
+                rows = [d for d in batch if d.priority == priority] if len(priorities) > 1 else batch
+                self._range_starts.claimed(priority, rows[-1].id, full, rows[0].id)
 
     def learn(self, batch: list[PostgresDelivery]) -> None:
         """Update the average size of a body."""
         average = sum([len(d.body) for d in batch]) / len(batch)
         self._typical = max(256.0, 0.75 * self._typical + average)
 
-    async def _rows(self, want: int, claim: Claim, inline: int, now: float) -> list[asyncpg.Record]:
-        args: tuple[Any, ...] = (self.consumer, want, claim.token, self._lease, inline)
-        if self.shards is None:
-            return await self._role.fetch(self._sql.claim, *args, *self._range_starts.ranges(now))
-        async with self.shards.claiming:
-            hot = self.hot.find()
-            args += (*self.hot.starts.ranges(now), self._out.tokens())
-            shards, token = self.shards.claimable, self.shards.token
-            rows = await self._role.fetch(self._sql.claim_ordered, *args, shards, token, hot)
-            self.hot.claimed(time.monotonic() - now)
-        # If all shards were lost meanwhile, others may have these rows.
-        return rows if self.shards.token == token else []
+    async def _rows(self, want: int, claim: Claim, inline: int) -> tuple[list[asyncpg.Record], bool]:
+        """Return the claimed rows, and whether there may be more even if these are none."""
+        spared = self.spared()
+        if self.keyed is not None:
+            return await self.keyed.rows(want, claim.token, self._lease, inline, spared)
+        ranges = self._range_starts.ranges(time.monotonic())
+        arguments = (self.consumer, want, claim.token, self._lease, inline, *ranges, list(spared))
+        return await self._role.fetch(self._sql.claim, *arguments), False
 
     # -- large bodies
 

@@ -8,22 +8,24 @@ So a success removes its row, whoever holds it, as long as it still exists. Only
 locked is left alone, and checked again before the next claim. Other outcomes (a retry, a dead letter) have no effect
 after the row was lost.
 
-Rows are identified by their id and message id, because a database that was restored from a dump uses ids again.
+Rows are identified by their id, message id and timestamp. A database that was restored from a dump uses ids again, and
+a unique message that was requested again has a later timestamp.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .statements import Statements
 
-__all__ = ["LateSuccesses"]
+__all__ = ["LateSuccesses", "Version"]
 
 log = logging.getLogger("streamfw.postgres")
 MOST = 10_000  # limit of remembered rows; the oldest beyond it are handled again
+Version = tuple[str, float | None]  # message id and timestamp
 
 
 class LateSuccesses:
@@ -31,13 +33,16 @@ class LateSuccesses:
 
     def __init__(self, statements: Statements) -> None:
         self._sql = statements
-        self._rows: dict[int, str] = {}
+        self._rows: dict[int, Version] = {}
 
     def __bool__(self) -> bool:
         return bool(self._rows)
 
-    def add(self, rows: Mapping[int, str]) -> None:
-        """Remember rows, by id, with their message ids."""
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._rows)
+
+    def add(self, rows: Mapping[int, Version]) -> None:
+        """Remember rows, by id, with the versions that ran."""
         self._rows.update(rows)
         for row_id in list(self._rows)[: max(0, len(self._rows) - MOST)]:
             del self._rows[row_id]
@@ -48,7 +53,8 @@ class LateSuccesses:
         Raises `BrokerError`. Then the rows are still remembered.
         """
         rows = dict(self._rows)
-        ended, locked = await role.row(self._sql.end_late, list(rows), list(rows.values()))
+        names, times = [name for name, _ in rows.values()], [at for _, at in rows.values()]
+        ended, locked = await role.row(self._sql.end_late, list(rows), names, times)
         self._forget(set(rows).difference(locked))
         if ended:
             log.warning("%d messages were handled after they had been lost, and are ended all the same", ended)

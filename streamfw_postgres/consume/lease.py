@@ -12,4 +12,8 @@ class LeaseSource(QueueSource):
     """One subscription to a queue, in the lease form."""
 
     async def _claim(self, limit: int, max_bytes: int) -> Claimed:
-        return await self._claimer.claim(limit, max_bytes)
+        if self._shards is None:
+            return await self._claimer.claim(limit, max_bytes)
+        async with self._shards.claiming:
+            await self._put_back.store(self._shards.member)
+            return await self._claimer.claim(limit, max_bytes)

@@ -18,6 +18,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, cast
 
 from streamfw.broker import Delivery, Health, PumpControl, Settlement, Source, Subscription, UnitOfWork
+from streamfw.brokerkit.pump_work import PumpWork
 from streamfw.errors import BrokerClosed, BrokerError, SettleError
 from streamfw.outcome import RELEASE
 from streamfw_postgres.queue import Queue, history_of
@@ -31,7 +32,11 @@ from .deliveries import OpenRows, PostgresDelivery
 from .depth import DepthGauge
 from .host import Host, PublishesInTransaction
 from .isolation import Isolation
+from .keyed_claims import KeyedClaims
+from .keyed_starts import KeyedStarts
+from .lost_at_work import LostAtWork
 from .neighbours import Neighbours
+from .put_back import PutBack
 from .range_starts import RangeStarts
 from .renewal import Renewer
 from .settling import LOCK_TIMEOUT, OutcomeWriter
@@ -43,9 +48,8 @@ from .transaction import HandlerTransaction
 __all__ = ["QueueSource"]
 
 log = logging.getLogger("streamfw.postgres")
-# Seconds that a claim waits for the settlements of rows that were lost while their handlers ran. Otherwise a message
-# whose handler has just finished would be handled again.
-ON_ITS_WAY = 0.1
+# Seconds that giving turns to a backlog may take.
+_MAKING_FAIR = 3600.0
 # Seconds between two notes that this group is read. If it was removed meanwhile, it is registered again.
 _SEEN = 60.0
 # Seconds that closing may take if the server does not answer.
@@ -75,7 +79,9 @@ class QueueSource(Source):
         patience = {"lock_timeout": f"{min(LOCK_TIMEOUT, 0.8 * connection.settings.command_timeout) * 1000:.0f}"}
         self._settles = connection.dedicated(f"settling for {subscription.name!r}", session=patience)
         self._claims = connection.dedicated(f"claiming from {subscription.name!r}") if apart else self._settles
-        self._range_starts = RangeStarts()
+        permits = subscription.permits
+        self._keyed = subscription.ordered_by is not None or (permits is not None and permits.by_key)
+        self._range_starts = KeyedStarts() if self._keyed else RangeStarts()
         self._neighbours = Neighbours(self._claims, sql.neighbours)
         self.out = OpenRows()
         self._outcomes = OutcomeWriter(
@@ -87,7 +93,12 @@ class QueueSource(Source):
         self._claimer.max_body = connection.settings.max_body
         shared = subscription.ordered_by is not None or subscription.permits is not None
         self._shards = self._new_shards(consumer, lease) if shared else None
-        self._claimer.shards = self._shards if self._shards is not None and self._shards.keyed else None
+        if self._shards is not None and isinstance(self._range_starts, KeyedStarts):
+            self._claimer.keyed = KeyedClaims(self._claims, sql, self.out, self._range_starts, self._shards)
+            if isinstance(self.pump, PumpWork):
+                self.pump.on_crowded = self._shards.crowded
+        self._claimer.spared = self._spared
+        self._put_back = PutBack(self._settles, sql.put_back, self._outcomes)
         self._renewer = Renewer(self._settles, sql, self.out, lease, self.lost, self._lose_what_lapsed)
         self._attempts_of_retried = Attempts(self._settles, sql.attempts)
         self._depth = DepthGauge(self._settles, sql.depth)
@@ -97,13 +108,13 @@ class QueueSource(Source):
         self._ticks = Ticks(self._claimer, self._poll, connection.looking, self._signal.set)
         self._seen_at = asyncio.get_running_loop().time()
         self._lost_unbegun: list[PostgresDelivery] = []  # lost before their handlers began
-        self._lost_at_work: set[int] = set()  # lost while their handlers ran
+        self._lost_at_work = LostAtWork(self._range_starts)
+        self._valid_until = math.inf
         self._late_at, self._looked_at = 0.0, time.monotonic()
         self.isolation = Isolation(connection, self, subscription, self.out, self._mark, self._idle)
         self._stopped = self._closed = False
 
     def _new_shards(self, consumer: int, lease: float) -> Shards:
-        subscription, permits = self.subscription, self.subscription.permits
         return Shards(
             self._settles,
             self._sql,
@@ -111,8 +122,8 @@ class QueueSource(Source):
             consumer,
             lease,
             self._poll,
-            keyed=subscription.ordered_by is not None or (permits is not None and permits.by_key),
-            permits=permits,
+            keyed=self._keyed,
+            permits=self.subscription.permits,
             gained=self._gained_keys,
             lost=self._lost_keys,
             give_back=self._give_back_unbegun,
@@ -206,10 +217,7 @@ class QueueSource(Source):
     async def _end_what_was_lost(self) -> None:
         """Before the next claim, handle lost rows: remove those that were handled, and return the attempt of those
         whose handler never began. Both happen only if no other process has them by now."""
-        until = asyncio.get_running_loop().time() + ON_ITS_WAY
-        while self._lost_at_work and asyncio.get_running_loop().time() < until and not self._stopped:
-            await self._idle(until)
-        self._lost_at_work.clear()
+        self._check_lapsed()
         while self._lost_unbegun:
             some = self._lost_unbegun[:1000]
             await self._claimer.give_back(some)
@@ -217,6 +225,15 @@ class QueueSource(Source):
         if self._outcomes.late and time.monotonic() >= self._late_at:
             self._late_at = time.monotonic() + 0.2
             await self._outcomes.late.end(self._claims)
+
+    def _check_lapsed(self) -> None:
+        if time.monotonic() > self._valid_until:  # the event loop was blocked, and our timers have not run yet
+            self._lose_what_lapsed()
+
+    def _spared(self) -> Mapping[int, str | None]:
+        """See `Claimer.spared`: lost rows that this process has handled, or still handles."""
+        self._check_lapsed()
+        return dict.fromkeys(self._outcomes.late) | self._lost_at_work.spared(self.pump)
 
     @abstractmethod
     async def _claim(self, limit: int, max_bytes: int) -> Claimed:
@@ -278,20 +295,32 @@ class QueueSource(Source):
         self._signal.set()
 
     def _lost_keys(self) -> None:
-        if self._claimer.shards is None:
+        if not self._keyed:
             return  # only permits are lost, and the leases are still ours
         log.warning("%r: other processes have its keys now; what is out is lost", self.subscription)
         self.lost(self.out.lose(list(self.out.rows.values())))
 
-    async def _give_back_unbegun(self, ids: set[int]) -> None:
-        """Give back those of these rows whose handlers have not begun, so that other processes can have them."""
-        taken = self.pump.take_back(lambda delivery: cast(PostgresDelivery, delivery).id in ids)
-        if taken:
+    async def _give_back_unbegun(self, ids: set[int] | None) -> None:
+        """Give back those of these rows that do not run, so that other processes can have them. None: the waiting
+        retries, so that other keys have room."""
+        assert self._shards is not None
+        staying = {suspect.lane for suspect in self.isolation.waiting} - {None}  # the pump does not have them yet
+
+        def wanted(delivery: Delivery) -> bool:
+            return (ids is None or cast(PostgresDelivery, delivery).id in ids) and delivery.lane not in staying
+
+        if self._keyed:
+            self._put_back.take(self.pump, wanted, unbegun=ids is not None)
+            await self._put_back.store(self._shards.member)
+            self._after_settling()
+            self._wake_for_returned()
+        elif taken := self.pump.take_back(wanted):
             await self.settle([Settlement(delivery, RELEASE) for delivery in taken])
 
     def _lose_what_lapsed(self) -> None:
         """Lose rows whose lease has ended by our clock, because others may have them. The pump may start the rest until
-        two renewals from now."""
+        two renewals from now. With keys, the shards count instead of the leases, because no other process claims from
+        them, and a row that was lost alone would be overtaken."""
         now = time.monotonic()  # not loop time, which uvloop does not update within an iteration
         gap, self._looked_at = now - self._looked_at, now
         if gap > 3 * self._renewer.turn and self.out.rows:
@@ -303,10 +332,11 @@ class QueueSource(Source):
         if shards is not None and shards.until < now:
             shards.lose()
             self._lost_keys()
-        elif overdue := self.out.overdue(now):
+        elif not self._keyed and (overdue := self.out.overdue(now)):
             self.lost(self.out.lose(overdue))
-        until = min(self.out.soonest(), math.inf if shards is None else shards.until)
-        self.pump.claims_valid_for(min(2 * self._renewer.turn, until - now), self._lose_what_lapsed)
+        until = min(math.inf if self._keyed else self.out.soonest(), math.inf if shards is None else shards.until)
+        self._valid_until = min(now + 2 * self._renewer.turn, until)
+        self.pump.claims_valid_for(self._valid_until - now, self._lose_what_lapsed)
 
     def lost(self, deliveries: Sequence[PostgresDelivery]) -> None:
         """Drop lost rows from the queue, so that no handler starts with them."""
@@ -317,7 +347,7 @@ class QueueSource(Source):
         self._after_settling()
         self.pump.hold()
         dropped = cast("Sequence[PostgresDelivery]", self.pump.release(drop=_is_lost))
-        self._lost_at_work.update({d.id for d in deliveries}.difference([d.id for d in dropped]))
+        self._lost_at_work.add(deliveries)
         self._dropped(dropped)
         if self._connection.solo.holds(self.pump):
             self.pump.hold()  # another source has isolated a suspect
@@ -333,23 +363,24 @@ class QueueSource(Source):
         messages left that its next ones can be claimed."""
         if self.isolation.settled() or self._claimer.cautious:
             self._signal.set()
-        if self._claimer.hot.cooled:
+        if self._claimer.keyed is not None and self._claimer.keyed.cooled:
             self._look = True
             self._signal.set()
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
         """See `Source.settle`. Settlements are durable when it returns."""
         self._check_open()
+        self._lost_at_work.settling = settlements
         errors = await self._outcomes.settle(settlements)
-        self._note_settled(settlements)
+        self._note_settled()
         self._after_settling()
         self._wake_for_returned()
         return errors
 
-    def _note_settled(self, settlements: Sequence[Settlement]) -> None:
+    def _note_settled(self) -> None:
+        self._lost_at_work.settling = ()
         if self._lost_at_work:
-            self._lost_at_work.difference_update([cast(PostgresDelivery, s.delivery).id for s in settlements])
-            self._signal.set()
+            self.wake()
 
     def _wake_for_returned(self) -> None:
         if self._outcomes.ready:
@@ -443,7 +474,7 @@ class QueueSource(Source):
         await self._settles.connect()
         await self._claims.connect()
         await self._register()  # the server may be another one, after a restore or a failover
-        self.lost(self.out.lose(self.out.overdue(asyncio.get_running_loop().time())))
+        self._lose_what_lapsed()
 
     async def _register(self) -> None:
         """Register the group again, which may have another id now."""
@@ -461,7 +492,14 @@ class QueueSource(Source):
         """Tell publishers whether messages without a priority get a turn."""
         source = self.subscription.source
         fair = isinstance(source, Queue) and source.fair
-        await self._claims.fetch(self._sql.usual_priority, self._claimer.consumer, fair)
+        if fair and self._claimer.keyed is not None:
+            self._claimer.keyed.has_turns = True
+        if await self._claims.value(self._sql.usual_priority, self._claimer.consumer, fair):
+            patient = self._connection.dedicated(f"making {self.name!r} fair", _MAKING_FAIR)
+            try:
+                await patient.fetch(self._sql.make_fair, self._claimer.consumer)
+            finally:
+                await patient.close()
 
     def gauges(self) -> Mapping[str, float]:
         """See `Source.gauges`. The depth is at most a few seconds old, and missing at first."""
@@ -471,6 +509,8 @@ class QueueSource(Source):
         """See `Source.health`."""
         if self._closed:
             return Health(False, "closed")
+        if trouble := self._renewer.trouble.text or (self._shards.trouble.text if self._shards else None):
+            return Health(False, trouble)
         if self._shards is not None and not self._shards.ready:
             return Health(True, "standing by: other processes have all keys of this subscription, or its whole limit")
         if self._claimer.paused:

@@ -8,7 +8,7 @@ Theory of operation
 
     Rows can still appear before this start: ids commit out of order, leases end, and retries come back. Once a second,
     the tick reads the index from its beginning and returns the lowest available id of each priority. The start moves
-    back to it. So such a row waits for one tick at most.
+    back to it. So such a row waits for one tick at most. Order by key needs more: see `keyed_starts`.
 
     A claim gets *ranges*: ``(priority, after id, up to priority)``. The first range starts below all priorities and the
     last one is open, so new priorities are found at once.
@@ -35,13 +35,13 @@ Theory of operation
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from streamfw_postgres.schema.fair import FIRST_TURN
 
 from .statements import LAST
 
-__all__ = ["RangeStarts"]
+__all__ = ["RangeStarts", "place_of"]
 
 _FIRST = -LAST
 _LAG = 0.1
@@ -52,7 +52,7 @@ _OTHER = 10  # one claim of so many begins with another priority
 _IDS = 63  # bits of an id
 
 
-def _place(priority: int, row_id: int) -> tuple[int, int]:
+def place_of(priority: int, row_id: int) -> tuple[int, int]:
     """Return the range that a row belongs to, and its position there."""
     if priority < FIRST_TURN:
         return priority, row_id
@@ -69,7 +69,6 @@ class RangeStarts:
         "_lows",
         "_taken",
         "_turned",
-        "branches",
         "fair_time",
         "full",
         "passed",
@@ -77,8 +76,6 @@ class RangeStarts:
     )
 
     def __init__(self) -> None:
-        self.branches: list[RangeStarts] = []
-        """Copies that have to hear of returned rows."""
         self._lows: dict[int, int] = {}
         self._aging: dict[int, int] = {}
         self._lagged: dict[int, int] = {}
@@ -125,9 +122,9 @@ class RangeStarts:
         """Note that a claim has taken rows up to id `last` of `priority`. `full`: it got as many as it asked for.
         `first`: the lowest id."""
         self.full = full
-        priority, last = _place(priority, last)
+        priority, last = place_of(priority, last)
         self._taken = 0 if first is None else max(0, first - self._lows.get(priority, first))
-        if last > self._lows.get(priority, 0) and (priority in self._lows or len(self._lows) < _MOST):
+        if last > self._lows.get(priority, 0) and self._has_room(priority):
             self._lows[priority] = last
 
     def short(self) -> None:
@@ -138,8 +135,8 @@ class RangeStarts:
         """Note the lowest available ids by priority, read from the beginning."""
         self.passed = False
         # From the last one, because the lowest turn counts.
-        for priority, low in map(_place, reversed(priorities), reversed(lows)):
-            if priority in self._lows or len(self._lows) < _MOST:
+        for priority, low in map(place_of, reversed(priorities), reversed(lows)):
+            if self._has_room(priority):
                 if low <= self._lows.get(priority, 0):
                     self._taken = 0
                 self._lows[priority] = low - 1
@@ -147,28 +144,13 @@ class RangeStarts:
                 if older.get(priority, 0) >= low:
                     older[priority] = low - 1
 
-    def none_before(self, newest: int, but: Iterable[int]) -> None:
-        """Note that no row up to id `newest` is available, except for the priorities `but`.
-
-        For ordered subscriptions: many rows may be there that belong to other processes.
-        """
-        for priority in {0, *self._lows}.difference(but, (FIRST_TURN,)):  # a newer row may have an earlier turn
-            self._lows[priority] = max(newest, self._lows.get(priority, 0))
-            self.full = False  # newer rows may have come during the tick
-
-    def copy(self) -> RangeStarts:
-        """Return range starts that begin here, for claims that pass over some rows."""
-        one = RangeStarts()
-        one._lows, one._aging, one._lagged = dict(self._lows), dict(self._lagged), dict(self._lagged)
-        one.full, one.fair_time = self.full, self.fair_time
-        return one
+    def _has_room(self, priority: int) -> bool:
+        return priority in self._lows or len(self._lows) < _MOST
 
     def lower(self, priority: int, row_id: int) -> None:
         """Note that a row is available again."""
-        place, position = _place(priority, row_id)
+        place, position = place_of(priority, row_id)
         self._taken = 0
-        for branch in self.branches:
-            branch.lower(priority, row_id)
         for lows in (self._lows, self._aging, self._lagged):
             if lows.get(place, 0) >= position:
                 lows[place] = position - 1

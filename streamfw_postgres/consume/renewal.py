@@ -12,6 +12,7 @@ import logging
 from collections.abc import Callable, Sequence
 
 from streamfw.brokerkit.cancellation import ended
+from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerClosed, BrokerError
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
@@ -42,6 +43,7 @@ class Renewer:
         self._lease = lease
         self._lost = lost
         self._look = look
+        self.trouble = Trouble(log, "renewing leases")
         self.turn = max(0.1, lease / 10)
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -64,11 +66,12 @@ class Renewer:
             await asyncio.sleep(wait)
             try:
                 wait = pause if await self.renew() else self._lease / 10
+                self.trouble.worked()
             except BrokerClosed:
                 return
             except BrokerError as error:
                 wait = min(1.0, self._lease / 10)
-                log.warning("leases could not be renewed, trying again: %s", error)
+                self.trouble.failed(error)
 
     async def renew(self) -> bool:
         """Renew all leases with less than three quarters of their time left. Return False if some rows were locked, so
@@ -79,6 +82,8 @@ class Renewer:
         soon = sent + 0.75 * self._lease
         old = [d for d in self._out.rows.values() if d.claim.leased and d.claim.until < soon and d.id not in held]
         if not old:
+            if self.trouble.text:  # the rows were lost in an outage, which may still last
+                await self._role.connect()
             return True
         ids = [d.id for d in old]
         tokens = list({d.claim.token for d in old})

@@ -132,18 +132,19 @@ class OutcomeWriter:
         gone = len(ids) - count - len(lost) - len(self._ambiguous.intersection(ids))
         if gone > 0:
             log.warning("%d acknowledged messages had been ended by another owner before", gone)
-        self._forget(deliveries)
+        self.forget(deliveries)
         return await self.end_late(lost)
 
     async def end_late(self, deliveries: Sequence[PostgresDelivery]) -> list[SettleError]:
         """Remove rows that were handled after they were lost. Return an error for each locked one."""
         if not deliveries or not self.ends_late:
             return [lease_lost(d) for d in deliveries]
-        self.late.add({d.id: d.message_id for d in deliveries})
+        self.late.add({d.id: (d.message_id, d.timestamp) for d in deliveries})
         locked = await self.late.end(self._role)
         return [lease_lost(d) for d in deliveries if d.id in locked]
 
-    def _forget(self, deliveries: Sequence[PostgresDelivery]) -> None:
+    def forget(self, deliveries: Sequence[PostgresDelivery]) -> None:
+        """Note that these rows are not open any more."""
         # Compare objects, because the same row may have been claimed again, with a newer lease.
         self._out.remove([d.id for d in deliveries if self._out.rows.get(d.id) is d])
         self._ambiguous.difference_update([d.id for d in deliveries])
@@ -162,11 +163,11 @@ class OutcomeWriter:
             await self._role.fetch(self._sql.ensure_queue, self._dead_letter)
             errors = self._lost([s for s in missed if not isinstance(s.outcome, DeadLetter)])
             ids = {id(s) for s in unknown}
-            self._forget([d for s, d in zip(settlements, deliveries, strict=True) if id(s) not in ids])
+            self.forget([d for s, d in zip(settlements, deliveries, strict=True) if id(s) not in ids])
             return [*errors, *await self._settle_others(unknown, again=True)]
         handled = cast("list[PostgresDelivery]", [s.delivery for s in missed if s.outcome is ACK])
         errors = self._lost([s for s in missed if s.outcome is not ACK])
-        self._forget(deliveries)
+        self.forget(deliveries)
         return [*errors, *await self.end_late(handled)]
 
     def columns(self, delivery: PostgresDelivery, outcome: Outcome) -> tuple[int, float, bytes | None]:
@@ -229,7 +230,7 @@ class OutcomeWriter:
         kinds, after = [BACK] * n, [0.0] * n
         done = await self._write_others(role or self._role, deliveries, kinds, after, [None] * n, timeout)
         self._returned(deliveries, kinds, after, done)
-        self._forget(deliveries)
+        self.forget(deliveries)
 
     async def put_aside(
         self, deliveries: Sequence[PostgresDelivery], outcome: DeadLetter, role: DedicatedConnection
@@ -241,7 +242,7 @@ class OutcomeWriter:
             await role.fetch(self._sql.ensure_queue, self._dead_letter)
         dead = [self._dead_headers(d, outcome) if end == DEAD else None for d in deliveries]
         await self._write_others(role, deliveries, [end] * n, [0.0] * n, dead)
-        self._forget(deliveries)
+        self.forget(deliveries)
 
     def _kind(self, outcome: Outcome) -> int:
         if isinstance(outcome, Retry):

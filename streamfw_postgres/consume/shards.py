@@ -7,8 +7,8 @@ Theory of operation
     others can have its shards.
 
     Every member takes free shards up to its fair share. A member that has too many gives some up: it stops claiming
-    from them, returns their messages that have not begun, and waits until the others are settled. Then it gives up the
-    shard, and nobody has overtaken anybody.
+    from them, returns their messages that have not begun or wait for a retry, and waits for those that run. Then it
+    gives up the shard, and nobody has overtaken anybody.
 
     A new member needs no clean-up. Its claims take all rows of its shards that it does not have itself, whatever lease
     a former member has left. The settlements of a former member are refused, because they check its row. A claim locks
@@ -28,6 +28,7 @@ import time
 from collections.abc import Awaitable, Callable
 
 from streamfw.brokerkit.cancellation import ended
+from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerClosed, BrokerError
 from streamfw.limit import Permits
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
@@ -47,7 +48,7 @@ class Shards:
     - `keyed`: each key belongs to one process. Otherwise only permits are shared.
     - `gained`: called when there are new shards.
     - `lost`: called when all shards are lost, with everything that is open.
-    - `give_back`: gives back those of the rows with these ids that have not begun.
+    - `give_back`: gives back those of the rows with these ids that do not run. With None: all waiting retries.
     - `tell`: tells the other members to look at their shares.
     """
 
@@ -63,7 +64,7 @@ class Shards:
         permits: Permits | None,
         gained: Callable[[], None],
         lost: Callable[[], None],
-        give_back: Callable[[set[int]], Awaitable[None]],
+        give_back: Callable[[set[int] | None], Awaitable[None]],
         tell: Callable[[], None],
     ) -> None:
         self._role, self._sql, self._out = role, statements, out
@@ -76,7 +77,9 @@ class Shards:
         self.token = 0
         self._asked = new_token()  # the token of our row until an answer says that it exists
         self.claiming = asyncio.Lock()
-        """Held by a claim, from reading `claimable` to its answer."""
+        """Held by a claim, from reading `claimable` until the pump gets its rows, and while rows are given back."""
+        self.trouble = Trouble(log, "renewing this process's share of a subscription")
+        self._crowded = False
         self._mine = 0
         self._leaving: dict[int, set[int]] = {}  # the open rows of the shards that we are giving up
         self._until = self._renew_at = 0.0
@@ -120,6 +123,11 @@ class Shards:
         self._renew_at = 0.0
         self._look.set()
 
+    def crowded(self) -> None:
+        """Give the waiting retries back soon, because they leave no room for other keys."""
+        self._crowded = True
+        self._look.set()
+
     def lose(self) -> None:
         """Note that all shards are lost."""
         self.token = self._mine = 0
@@ -148,10 +156,14 @@ class Shards:
                 if loop.time() >= self._renew_at or self._emptied():
                     pause = _SOON
                     await self._share()
+                    await self._hand_back()
+                    self.trouble.worked()
+                else:
+                    await self._hand_back()
             except BrokerClosed:
                 return
             except BrokerError as error:
-                log.warning("the shares of an ordered subscription could not be renewed, trying again: %s", error)
+                self.trouble.failed(error)
                 self._renew_at = loop.time() + min(1.0, self._lease / 10)
             await asyncio.sleep(_SOON)
             pause = min(2 * pause, self._poll) if self._leaving else math.inf
@@ -200,8 +212,6 @@ class Shards:
         if gone or returned or not known:
             self._tell()
         self._next(sent, mine.bit_count() < fair or allowed != fairly, again)
-        if not self.ready and self._out.rows:  # others can begin with these messages now
-            await self._give_back(set(self._out.rows))
         await self._balance(mine.bit_count() - len(self._leaving) - fair)
 
     def _next(self, sent: float, unfair: bool, again: float | None) -> None:
@@ -225,20 +235,31 @@ class Shards:
             for shard in list(self._leaving)[:-surplus]:
                 del self._leaving[shard]
             self._gained()
-        if surplus <= 0:
-            return
+        if surplus > 0:
+            await self._between_claims(lambda: self._begin_leaving(surplus))
+            self._renew_at = min(self._renew_at, asyncio.get_running_loop().time() + self._poll)
+
+    async def _hand_back(self) -> None:
+        """Give back the rows that others can begin. This is repeated, because a running one may become a retry."""
+        rows = self._out.rows.keys()
+        if ids := rows & set().union(*self._leaving.values()) if self.ready else set(rows):
+            await self._between_claims(lambda: self._give_back(ids))
+        if self._crowded:
+            self._crowded = not await self._between_claims(lambda: self._give_back(None))
+
+    async def _between_claims(self, work: Callable[[], Awaitable[None]]) -> bool:
+        """Run `work` while no claim runs. Return False instead if a claim takes so long that a renewal comes first."""
         try:
             async with asyncio.timeout(self._lease / 10):
                 await self.claiming.acquire()
-        except TimeoutError:  # a claim waits for a locked row
+        except TimeoutError:
             self._renew_at = 0.0
-            return
+            return False
         try:
-            await self._begin_leaving(surplus)
+            await work()
         finally:
             self.claiming.release()
-        self._renew_at = min(self._renew_at, asyncio.get_running_loop().time() + self._poll)
-        await self._give_back(set().union(*self._leaving.values()))
+        return True
 
     async def _begin_leaving(self, count: int) -> None:
         """Choose shards with a proportional part of the open rows."""

@@ -7,19 +7,27 @@ Rules for all of them:
 - A claim is a HOT update: it changes no column that is part of an index or its predicate.
 - A statement that ends a row checks the token, to prove that the row still belongs to the caller.
 
-The ordered variants have one difference. Each key belongs to one process (`shards`), so all rows of its keys are
-available that *this* process does not have open (``token <> all(..)``), whatever lease another one has left on them.
+The parts of the ordered variants are in `keyed_statements`.
 """
 
 from __future__ import annotations
 
-from streamfw_postgres.schema.fair import FIRST_TURN, MOVE_TURN_SQL, RESTART_TURNS_SQL, USUAL_SQL
+from streamfw_postgres.schema.fair import (
+    FIRST_TURN,
+    JOIN_TURNS_SQL,
+    MAKE_FAIR_SQL,
+    MOVE_TURN_SQL,
+    RESTART_TURNS_SQL,
+    USUAL_SQL,
+)
 from streamfw_postgres.schema.history import DONE as DONE_OUTCOME
 from streamfw_postgres.schema.history import History, kept, removing
 from streamfw_postgres.schema.identifiers import DEFAULT_SCHEMA, placed
-from streamfw_postgres.schema.members import ALL_SHARDS, SHARD_SQL
+from streamfw_postgres.schema.members import SHARD_SQL
 from streamfw_postgres.schema.unique import CANCEL_SQL, PUBLISH_SQL, RESCHEDULE_SQL, SWEEP_SQL
 from streamfw_postgres.sessions.settings import restored
+
+from . import keyed_statements as keyed
 
 __all__ = ["ABANDONED", "BACK", "DEAD", "DEFER", "DONE", "ENDED", "LAST", "RETRY", "SETTLE_OTHERS", "Statements"]
 
@@ -30,27 +38,29 @@ LAST = 2**40
 
 # $1 consumer, $2 limit, $3 token of the claim, $4 lease in seconds, $5 largest body to return, $6..$8 the ranges
 # (priority, after this id, up to this priority); see range_starts.py. The ranges are read one after another: a nested
-# loop with a limit inside.
+# loop with a limit inside. $9 ids to leave alone.
 _CLAIM = """
-update {schema}.message m set token = $3, attempt = m.attempt + 1, recovered = m.recovered + (m.token <> 0)::int,
-  lease_until = now() + $4::float8 * interval '1 s'
+update {schema}.message m set {leased}
 where m.id = any(array(
   select c.id from unnest($6::bigint[], $7::bigint[], $8::bigint[]) r (priority, low, until)
   cross join lateral (
     select q.id from {schema}.message q
-    where q.consumer = {consumer} and q.run_at is null and (q.priority, q.id) > (r.priority, r.low)
-      and q.priority < r.until and {free}
-    order by q.priority, q.id limit $2 for no key update{skip}) c
+    where q.consumer = $1 and q.run_at is null and (q.priority, q.id) > (r.priority, r.low)
+      and q.priority < r.until and {free} and q.id <> all($9::bigint[])
+    order by q.priority, q.id limit $2 for no key update skip locked) c
   limit $2))
-returning m.id, m.attempt, m.recovered, m.priority, date_part('epoch', m.created_at), m.message_id, m.key, m.headers,
-  case when octet_length(m.body) <= $5 then m.body end"""
+returning {columns}"""
+_LEASE = """token = $3, attempt = m.attempt + 1, recovered = m.recovered + (m.token <> 0)::int,
+  lease_until = now() + $4::float8 * interval '1 s'"""
+_COLUMNS = """m.id, m.attempt, m.recovered, m.priority, date_part('epoch', m.created_at), m.message_id, m.key,
+  m.headers, case when octet_length(m.body) <= $5 then m.body end"""
 
 # $1 consumer. Makes due rows available. Returns the lowest available id of each priority, the number of due rows, the
 # seconds until the next row is due, whether the group is paused, and its turn if it is fair. Each step of the recursion
 # is one index probe, but it walks over dead and leased rows. Of all turns, only the lowest one matters.
 _TICK = """
 with recursive due as (
-  update {schema}.message set run_at = null where id = any(array(
+  update {schema}.message set run_at = null, xid = default where id = any(array(
     select q.id from {schema}.message q where q.consumer = $1 and q.run_at <= now(){keys}
     order by q.run_at limit 1000 for no key update skip locked))
   returning priority, id),
@@ -85,20 +95,6 @@ select not pg_try_advisory_xact_lock(hashtext('{schema}.message'), $1::int),
   case when $2::bool then pg_advisory_lock_shared(hashtext('{schema}.message'), $1::int)::text end"""
 
 _FREE = "q.lease_until < now()"
-# Whether the message belongs to these shards, one bit each.
-_KEYS = f" and (${{n}}::bigint = {ALL_SHARDS} or (1::bigint << {SHARD_SQL.format(q='q')}) & ${{n}} <> 0)"
-# The first parameter is the tokens of this member's open rows, the second one its shards.
-_FREE_ORDERED = "q.token <> all(${m}::bigint[])" + _KEYS
-# $12: keys that the claim passes over, or none.
-_BUT = " and (q.key is null or q.key <> all($12::text[]))"
-# $11: the member's token. The lock prevents that the member ends between this check and the commit of the claim.
-_MEMBER = """(select o.consumer from {schema}.member o
-    where o.consumer = $1 and o.token = $11 and o.until > now() for key share)"""
-# The newest id. No row of ours is before it if the tick has found none. Null without the right to read the sequence,
-# which publishing does not need.
-_NEWEST = """,
-  (select pg_sequence_last_value(s) from pg_get_serial_sequence('{schema}.message', 'id') n, to_regclass(n) s
-    where has_sequence_privilege(s, 'select'))"""
 
 # $1 ids, $2 tokens. Not compared as pairs, because that join costs three times as much. So a process that lost a row
 # and claimed it again may end it by the success of its older delivery. That is harmless, because the row was handled.
@@ -184,14 +180,16 @@ update {schema}.message set lease_until = now() + $3::float8 * interval '1 s' wh
 returning id"""
 
 
-# $1 ids, $2 message ids. Removes rows that are not locked. Returns their number, and the ids of locked ones.
+# $1 ids, $2 message ids, $3 timestamps. Removes rows that are not locked. Returns their number, and the ids of locked
+# ones. The version is compared again under the lock, because a unique message may have changed meanwhile.
 _END_LATE = """
 with done as materialized (
-  select m.id from unnest($1::bigint[], $2::text[]) d (id, message_id)
-  join {schema}.message m on m.id = d.id and m.message_id = d.message_id),
+  select m.id, m.created_at from unnest($1::bigint[], $2::text[], $3::float8[]) d (id, message_id, at)
+  join {schema}.message m on m.id = d.id and m.message_id = d.message_id and date_part('epoch', m.created_at) = d.at),
 free as materialized (
-  select m.id from {schema}.message m where m.id = any(array(select id from done)) for update skip locked),
-gone as (delete from {schema}.message m where m.id = any(array(select id from free))
+  select m.id, m.created_at from {schema}.message m where m.id = any(array(select id from done))
+  for update skip locked),
+gone as (delete from {schema}.message m where m.id = any(array(select id from free natural join done))
   returning m.id, m.consumer, m.message_id, m.key, m.attempt, m.created_at){kept}
 select (select count(*) from gone), array(select id from done where id <> all(array(select id from free)))"""
 
@@ -252,17 +250,15 @@ class Statements:
         def fence(first: int) -> str:
             return _FENCE.replace("{n}", str(first)).replace("{m}", str(first + 1))
 
-        self.claim = made(_CLAIM, consumer="$1", free=_FREE, skip=" skip locked")
-        # Not `skip locked`, because a locked row may be the first of its key, held by an open transaction of the former
-        # member. The claim waits for it, or later rows would overtake it. Own rows are not read, so none of them has to
-        # wait.
-        self.claim_ordered = made(_CLAIM, consumer=_MEMBER, free=_FREE_ORDERED + _BUT, skip="", m="9", n="10")
+        self.claim = made(_CLAIM, free=_FREE, leased=_LEASE, columns=_COLUMNS)
+        self.claim_ordered = made(keyed.CLAIM, leased=_LEASE, columns=_COLUMNS, m="10", n="11", k="13")
+        self.put_back, self.end_holds = made(keyed.PUT_BACK), made(keyed.END_HOLDS, n="2")
         self.neighbours = made(_NEIGHBOURS)
         self.tick = made(_TICK, free=_FREE, keys="", more="")
         # The same without the lowest available ids, which is always fast. Only due rows are returned.
         self.due = made(_TICK, free="false", keys="", more="")
-        self.due_ordered = made(_TICK, free=_FREE_ORDERED + " and false", keys=_KEYS, more="", m="2", n="3")
-        self.tick_ordered = made(_TICK, free=_FREE_ORDERED, keys=_KEYS, more=_NEWEST, m="2", n="3")
+        self.due_ordered = made(_TICK, free=keyed.FREE + " and false", keys=keyed.KEYS, more="", m="2", n="3", k="4")
+        self.tick_ordered = made(_TICK, free=keyed.FREE, keys=keyed.KEYS, more=keyed.TICK, m="2", n="3", k="4")
         self.tick_journal = made(_TICK, free=_FREE, keys="", more=_ABANDONED_CLAIMS)
         self.ack = made(removing(_ACK, history), fence="")
         self.ack_ordered = made(removing(_ACK, history), fence=fence(3))
@@ -292,6 +288,7 @@ class Statements:
         self.orphans = made(_ORPHANS)
         self.turned_back = made(_TURNED_BACK)
         self.usual_priority = made(USUAL_SQL)
+        self.make_fair, self.join_turns = made(MAKE_FAIR_SQL), made(JOIN_TURNS_SQL)
         self.move_turn, self.restart_turns = made(MOVE_TURN_SQL), made(RESTART_TURNS_SQL)
         self.register_group = made("select {schema}.register_group($1, $2)")
         self.end_late = made(_END_LATE, kept=kept(history, DONE_OUTCOME))

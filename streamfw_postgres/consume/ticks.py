@@ -4,7 +4,8 @@ Theory of operation
     About once per poll, the tick makes due rows available, and corrects where claims start to look. It walks over the
     dead rows of the queue. There are many while a transaction is open for long somewhere on the server, because they
     cannot be removed then. So a walk gets at most a twentieth of the time. If walks take long, they move to another
-    connection, and claims do not wait for them. Due rows are still looked for at each tick, which is always fast.
+    connection, and claims do not wait for them. Due rows and new ones are still looked for at each tick, which is
+    always fast. One slow statement causes no long rest, because a lock or a blocked event loop may have delayed it.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from collections.abc import Callable
 import asyncpg
 
 from streamfw.brokerkit.cancellation import ended
+from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerError
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
@@ -27,6 +29,7 @@ __all__ = ["Ticks"]
 log = logging.getLogger("streamfw.postgres")
 # Seconds that a tick may take. After some slower ones in a row, or one that is much slower, walks move away.
 _SLOW, _MOST_SLOW = 0.02, 3
+_LONGEST_REST = 30.0  # seconds between two walks
 
 
 class Ticks:
@@ -43,7 +46,8 @@ class Ticks:
         self._slow = 0
         self._walking: asyncio.Task[None] | None = None
         self._walked: asyncpg.Record | None = None
-        self._walk_at = 0.0
+        self._walk_at = self._took = 0.0
+        self._trouble = Trouble(log, "looking for messages that came back")
 
     def within(self, seconds: float) -> None:
         """Tick in `seconds` at the latest, plus 1 ms, because a timer may fire slightly early."""
@@ -71,22 +75,25 @@ class Ticks:
         if walks:
             slow = int((now - began) / _SLOW)
             self._slow = self._slow + slow if slow else 0
-        self._rest = now + max(0.02, 20 * (now - began))
+        self._rest = now + max(0.02, min(self._poll, 20 * (now - began)))
         self.at = now + self._poll * random.uniform(1.0, 1.3)
         if next_due is not None:
             self.within(next_due)
         self.at = now if more else max(self.at, self._rest)
-        return found
+        return found or not walks
 
     async def _walk(self) -> None:
         loop = asyncio.get_running_loop()
         began = loop.time()
         try:
             self._walked = await self._claimer.look(self._looking)
+            self._trouble.worked()
         except BrokerError as error:
-            log.warning("messages that came back are found later: %s", error)
+            self._trouble.failed(error)
+            self._took = 0.0
         took = loop.time() - began
-        self._walk_at = loop.time() + max(self._poll, 20 * took)
+        self._walk_at = loop.time() + max(self._poll, min(20 * took, 20 * self._took, _LONGEST_REST))
+        self._took = took
         if took < _SLOW:
             self._slow = 0
         self._walking = None

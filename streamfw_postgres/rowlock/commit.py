@@ -29,6 +29,8 @@ class ClaimCommit:
         self._journal = journal
         self._dead_letter = dead_letter
         self._lease = lease
+        done = locks.done if journal is None else locks.done_noted
+        self.statements = (done, locks.lease, locks.not_acked, statements.ensure_queue)
 
     async def write(self, connection: Anyone, claim: LockedClaim, leased: list[int]) -> int:
         """Write all outcomes, and a lease for unfinished rows. Return the number of statements."""

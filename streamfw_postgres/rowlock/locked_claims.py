@@ -21,6 +21,7 @@ from asyncpg.transaction import Transaction
 
 from streamfw.errors import BrokerError, BrokerRefused
 from streamfw_postgres.consume.deliveries import Claim, new_token
+from streamfw_postgres.consume.late_successes import Version
 from streamfw_postgres.errors import DRIVER_ERRORS, translated
 from streamfw_postgres.sessions.dedicated import Cut, DedicatedConnection
 from streamfw_postgres.sessions.pool import HandlerPool, end, is_ended
@@ -55,7 +56,7 @@ class LockedClaim(Claim):
 
     - `until`: when the server may end the session.
     - `count`: number of unfinished rows. `finished`: ids of acknowledged rows. `not_acked`: other outcomes. `names`:
-      message ids by id. There are no deliveries here, because those refer to their claim.
+      versions by id. There are no deliveries here, because those refer to their claim.
     - `open`: outcomes can still be recorded.
     - `over`: set when the transaction has ended. `lost`: it was rolled back by the server, so nothing took effect.
     """
@@ -65,7 +66,7 @@ class LockedClaim(Claim):
 
     def __init__(self, holder: ClaimConnection, until: float) -> None:
         super().__init__(new_token(), until)
-        self.names: dict[int, str] = {}
+        self.names: dict[int, Version] = {}
         self.holder = holder
         self.count = 0
         self.finished: list[int] = []
@@ -90,6 +91,7 @@ class ClaimConnection(ABC):
     def __init__(self, broke: Callable[[LockedClaim], None]) -> None:
         self._broke = broke
         self.claim: LockedClaim | None = None
+        self.limits: Mapping[str, float] = {}  # the time limits of the database user that apply to it
 
     @abstractmethod
     async def fetch(self, sql: str, *args: Any) -> list[asyncpg.Record]:
@@ -110,10 +112,15 @@ class ClaimConnection(ABC):
 
 
 class OwnClaimConnection(ClaimConnection):
-    """A source's own connection, which claims again and again. In between, each commit begins the next transaction."""
+    """A source's own connection, which claims again and again. In between, each commit begins the next transaction.
 
-    def __init__(self, role: DedicatedConnection, broke: Callable[[LockedClaim], None]) -> None:
+    `endings`: the statements that end a claim. They are prepared before any row is locked. Between preparing a
+    statement and executing it, the server does not count a session as idle, so a blocked process would keep its rows.
+    """
+
+    def __init__(self, role: DedicatedConnection, broke: Callable[[LockedClaim], None], endings: Sequence[str]) -> None:
         super().__init__(broke)
+        self._endings = endings
         self.role = role
         self._session: asyncpg.Connection | None = None
         self.begun = False
@@ -125,6 +132,8 @@ class OwnClaimConnection(ClaimConnection):
             if connection is not self._session:
                 self._session, self.begun = connection, False
                 connection.add_termination_listener(self._session_ended)
+                for ending in self._endings:
+                    await connection.executemany(ending, [])  # unlike `prepare`, it fills the cache
             if not self.begun:
                 await connection.execute("begin")
                 self.begun = True
@@ -177,8 +186,10 @@ class _Stale(Exception):
 class ClaimConnections:
     """The own connections of one source, and the tasks that wait for them."""
 
-    def __init__(self, roles: Sequence[DedicatedConnection], broke: Callable[[LockedClaim], None]) -> None:
-        self.all = [OwnClaimConnection(role, broke) for role in roles]
+    def __init__(
+        self, roles: Sequence[DedicatedConnection], broke: Callable[[LockedClaim], None], endings: Sequence[str]
+    ) -> None:
+        self.all = [OwnClaimConnection(role, broke, endings) for role in roles]
         self._free = list(self.all)
         self._changed = asyncio.Event()
         self._stopped = False
@@ -235,11 +246,10 @@ class HandlerClaimConnection(ClaimConnection):
         self._transaction: Transaction | None = None
         self.entered = False  # whether a handler runs in it
         self._began = 0.0
-        self._limits: Mapping[str, float] = {}
 
     def limit(self) -> BrokerRefused | None:
         """Return the error if the connection has ended because of a time limit of the database user."""
-        return limit_reached(self._limits, self._began) if is_ended(self.connection) else None
+        return limit_reached(self.limits, self._began) if is_ended(self.connection) else None
 
     @contextmanager
     def deadline(self) -> Generator[None, None, None]:
@@ -253,7 +263,7 @@ class HandlerClaimConnection(ClaimConnection):
     async def fetch(self, sql: str, *args: Any) -> list[asyncpg.Record]:
         """See `ClaimConnection.fetch`. Takes a connection from the pool."""
         self.connection = await self._pool.acquire()
-        self._began, self._limits = time.monotonic(), self.connection.limits
+        self._began, self.limits = time.monotonic(), self.connection.limits
         try:
             self.connection.add_termination_listener(self._ended)
             with self.deadline():

@@ -93,7 +93,7 @@ class RowLockSource(QueueSource):
         session = {"idle_in_transaction_session_timeout": f"{self._session_lasts:.0f}s"}
         count = 0 if self._for_handlers else connections
         roles = [connection.dedicated(holding, session=session) for _ in range(count)]
-        self._claim_connections = ClaimConnections(roles, self._lost_claim)
+        self._claim_connections = ClaimConnections(roles, self._lost_claim, self.commit.statements)
         self._held: set[LockedClaim] = set()
         self._with_released: set[LockedClaim] = set()
         self._ends: set[asyncio.Task[None]] = set()
@@ -159,7 +159,7 @@ class RowLockSource(QueueSource):
         claim = holder.claim = LockedClaim(holder, until)
         try:
             rows = await self._locked(holder, want, inline)
-            if not rows or self._stopped or self._needs_care(rows):
+            if not rows or self._stopped or self._needs_care(rows, holder):
                 await holder.end(claim, nothing)
             elif not await self._noted(claim, rows):
                 await self._conclude(claim)  # before folding, which skips locked rows
@@ -188,13 +188,17 @@ class RowLockSource(QueueSource):
     async def _locked(self, holder: ClaimConnection, want: int, inline: int) -> list[asyncpg.Record]:
         sql = self._locks.claim if self._journal is None else self._locks.claim_for_journal
         now = asyncio.get_running_loop().time()
-        return await holder.fetch(sql, self._claimer.consumer, want, inline, *self._range_starts.ranges(now))
+        spared = list(self._spared())
+        return await holder.fetch(sql, self._claimer.consumer, want, inline, *self._range_starts.ranges(now), spared)
 
-    def _needs_care(self, rows: list[asyncpg.Record]) -> bool:
+    def _needs_care(self, rows: list[asyncpg.Record], holder: ClaimConnection) -> bool:
         if None in [r[8] for r in rows]:
             return True
         # A row beyond its attempts may break the transaction that holds it, so it is settled with a lease.
         if self._attempts is not None and max([r[1] for r in rows]) > self._attempts:
+            return True
+        # A time limit of the role ends the transaction that would store the pause of a retry, or the dead letter.
+        if holder.limits and self._attempts is not None and rows[0][1] >= min(2, self._attempts):
             return True
         return bool(max([r[2] for r in rows]))  # it was in a process that died, so it is claimed by lease, with care
 
@@ -239,7 +243,7 @@ class RowLockSource(QueueSource):
 
     def _hold(self, claim: LockedClaim, batch: list[PostgresDelivery], full: bool) -> None:
         claim.count = len(batch)
-        claim.names = {d.id: d.message_id for d in batch}
+        claim.names = {d.id: (d.message_id, d.timestamp) for d in batch}
         self._claim_connections.busy = True
         self.out.add(batch)
         self._held.add(claim)
@@ -255,9 +259,10 @@ class RowLockSource(QueueSource):
         after one second. For rows with a lease, they are durable when this returns."""
         self._check_open()
         self._check_writable()
+        self._lost_at_work.settling = settlements
         late = self._record(settlements)
         errors = await self._settle_late(late) if late else ()
-        self._note_settled(settlements)
+        self._note_settled()
         if self._claimer.cautious:
             self._after_settling()
         self._wake_for_returned()

@@ -15,8 +15,8 @@ from streamfw_postgres.schema.identifiers import DEFAULT_SCHEMA, placed
 
 __all__ = ["LockStatements"]
 
-# $1 consumer, $2 limit, $3 largest body to return, $4..$6 the ranges, as in the lease form. The last column is the
-# transaction id, for the journal.
+# $1 consumer, $2 limit, $3 largest body to return, $4..$6 the ranges, $7 ids to leave alone, as in the lease form. The
+# last column is the transaction id, for the journal.
 _CLAIM = """
 select c.id, c.attempt + 1, c.recovered + (c.token <> 0)::int, c.priority, date_part('epoch', c.created_at),
   c.message_id, c.key, c.headers, case when octet_length(c.body) <= $3 then c.body end, {transaction}
@@ -24,7 +24,7 @@ from unnest($4::bigint[], $5::bigint[], $6::bigint[]) r (priority, low, until)
 cross join lateral (
   select q.* from {schema}.message q
   where q.consumer = $1 and q.run_at is null and (q.priority, q.id) > (r.priority, r.low)
-    and q.priority < r.until and q.lease_until < statement_timestamp()
+    and q.priority < r.until and q.lease_until < statement_timestamp() and q.id <> all($7::bigint[])
   order by q.priority, q.id limit $2 for update skip locked) c
 limit $2"""
 

@@ -12,6 +12,9 @@ Theory of operation
     A trigger finds the turn, because it sees the rows that the same statement has already inserted. It does not run for
     other queues. It reads only the messages behind the current turn, so it does not walk over finished ones.
 
+    A delayed message gets its turn when it is due. Messages from before the queue was fair get theirs in the commit
+    that makes it fair.
+
     Publishers do not lock anything. Two that publish for the same key at the same moment may use a turn twice.
 """
 
@@ -19,7 +22,16 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["FAIR_SQL", "FIRST_TURN", "MOVE_TURN_SQL", "RESTART_TURNS_SQL", "USUAL_SQL"]
+__all__ = [
+    "FAIR_SQL",
+    "FIRST_TURN",
+    "JOIN_TURNS_SQL",
+    "LATER_TURNS_SQL",
+    "MAKE_FAIR_SQL",
+    "MOVE_TURN_SQL",
+    "RESTART_TURNS_SQL",
+    "USUAL_SQL",
+]
 
 FIRST_TURN: Final = 2**30
 """Priorities from here on are turns. A message with exactly this one gets its turn from the trigger."""
@@ -73,11 +85,88 @@ begin
 end $body$;
 """
 
-# $1 consumer, $2 whether it is fair.
-USUAL_SQL: Final = (
-    f"update {{schema}}.consumer set usual_priority = case when $2::bool then {FIRST_TURN} else 0 end "
-    f"where id = $1 and usual_priority <> case when $2::bool then {FIRST_TURN} else 0 end"
-)
+# `find_turn` runs with its owner's rights, because a publisher may not read messages. `make_fair` changes the consumer
+# last, because members need that row for their renewals.
+LATER_TURNS_SQL: Final = f"""
+alter table {{schema}}.message add column unsure_turn boolean;
+comment on column {{schema}}.message.unsure_turn is
+  'Its publisher had an old snapshot, and may have missed earlier turns.';
+create or replace function {{schema}}.find_turn() returns trigger language plpgsql security definer
+set search_path = pg_catalog, pg_temp as $body$
+declare
+  now_at int := (select c.fair_time from {{schema}}.consumer c where c.id = new.consumer);
+begin
+  new.priority := 1 + least({LAST_TURN - 1}, coalesce((
+    select m.priority from {{schema}}.message m
+    where m.consumer = new.consumer and coalesce(m.key, '') = coalesce(new.key, '')
+      and m.priority >= {FIRST_TURN} and m.priority > now_at
+    order by m.priority desc limit 1), now_at));
+  new.unsure_turn := nullif(current_setting('transaction_isolation') <> 'read committed', false);
+  return new;
+end $body$;
+revoke execute on function {{schema}}.find_turn() from public;
+create or replace trigger find_turn before insert or update of run_at on {{schema}}.message for each row
+  when (new.priority = {FIRST_TURN} and new.run_at is null) execute function {{schema}}.find_turn();
+update {{schema}}.message set priority = {FIRST_TURN}
+  where priority > {FIRST_TURN} and run_at is not null and attempt = 0;
+
+create function {{schema}}.make_fair(consumer_ int) returns void language plpgsql
+set search_path = pg_catalog, pg_temp as $body$
+declare
+  now_at int;
+begin
+  perform pg_advisory_xact_lock(hashtextextended(consumer_::text, 7378));
+  select c.fair_time into now_at from {{schema}}.consumer c where c.id = consumer_ and c.usual_priority = 0;
+  if not found then
+    return;
+  end if;
+  with waiting as materialized (
+    select q.id, q.key from {{schema}}.message q
+    where q.consumer = consumer_ and q.run_at is null and (q.priority = 0 or q.priority >= {FIRST_TURN})
+      and q.lease_until < now() for no key update skip locked)
+  update {{schema}}.message m set priority = least({LAST_TURN}, now_at + w.place), xid = default
+  from (select id, row_number() over (partition by coalesce(key, '') order by id) as place from waiting) w
+  where m.id = w.id;
+  update {{schema}}.message m set priority = {FIRST_TURN} where m.id = any(array(
+    select q.id from {{schema}}.message q where q.consumer = consumer_ and q.run_at is not null and q.priority = 0
+    for no key update skip locked));
+  update {{schema}}.consumer c set usual_priority = {FIRST_TURN} where c.id = consumer_;
+end $body$;
+comment on function {{schema}}.make_fair(int) is 'Makes a group fair, and gives turns to the messages that it has.';
+"""
+
+# $1 consumer, $2 whether it should be fair. Ends its fairness, or returns true if that has to begin.
+USUAL_SQL: Final = """
+with plain as (update {schema}.consumer set usual_priority = 0 where id = $1 and usual_priority <> 0 and not $2::bool)
+select $2 and usual_priority = 0 from {schema}.consumer where id = $1"""
+MAKE_FAIR_SQL: Final = "select {schema}.make_fair($1)"
+# $1 ids of claimed rows. Those without a turn, or with an unsure one, move back to the last turn of the earlier rows of
+# their key. All unsure turns of a key are checked together, so its backlog is read once. Returns whether any has moved.
+JOIN_TURNS_SQL: Final = f"""
+with claimed as materialized (
+  select id, consumer, key, priority, unsure_turn from {{schema}}.message where id = any($1::bigint[])),
+turns as materialized (
+  select q.id, q.priority, t.turn from claimed q cross join lateral (
+    select e.priority as turn from {{schema}}.message e
+    where e.consumer = q.consumer and coalesce(e.key, '') = q.key and e.priority > {FIRST_TURN} and e.id + 0 < q.id
+    order by e.priority desc limit 1) t
+  where q.priority = 0
+  union all
+  select t.id, t.priority, t.turn
+  from (select consumer, key, min(priority) as priority from claimed where unsure_turn group by 1, 2) q
+  cross join lateral (
+    select e.id, e.priority, e.unsure_turn, max(e.priority) over (order by e.id + 0) as turn from {{schema}}.message e
+    where e.consumer = q.consumer and coalesce(e.key, '') = q.key and e.priority > {FIRST_TURN}
+      and e.priority >= q.priority) t
+  where t.unsure_turn),
+free as materialized (
+  select t.* from (select * from turns order by priority, id limit greatest(20000, 2 * cardinality($1))) t
+  cross join lateral (select from {{schema}}.message m where m.id = t.id for no key update skip locked) l),
+moved as (
+  update {{schema}}.message m set priority = t.turn, unsure_turn = null,
+    xid = case when t.turn = t.priority then m.xid else pg_current_xact_id() end
+  from free t where m.id = t.id)
+select exists (select from turns where turn > priority and id = any($1))"""
 # $1 consumer, $2 the turn of the messages that were claimed last.
 MOVE_TURN_SQL: Final = "update {schema}.consumer set fair_time = $2 where id = $1 and fair_time < $2"
 # $1 consumer. Starts again from the first turn, if no message has one.

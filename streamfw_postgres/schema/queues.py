@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from .fair import FAIR_SQL
+from .fair import FAIR_SQL, LATER_TURNS_SQL
 from .members import MEMBERS_SQL
 from .migrations import Migration, Part
+from .order import ORDER_SQL
 
 __all__ = ["QUEUES"]
 
@@ -224,5 +225,6 @@ QUEUES: Final = Part(
         Migration(3, "functions with a search_path of their own", 1, _SAFE_FUNCTIONS),
         Migration(4, "the members of ordered and limited subscriptions", 1, MEMBERS_SQL + _SEEN),
         Migration(5, "paused groups and fair queues", 1, _PAUSED + FAIR_SQL),
+        Migration(6, "late commits, held keys, and turns for waiting messages", 1, ORDER_SQL + LATER_TURNS_SQL),
     ),
 )

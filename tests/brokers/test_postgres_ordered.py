@@ -362,9 +362,11 @@ async def test_a_locked_row_is_waited_for_and_not_overtaken(on: Kit) -> None:
         await _shards(first).close()
         await _time_passes(on)
         successor = await _ordered(on)
+        await _publish(on, b"b1")
+        assert bodies(await fetch(successor, 1)) == [b"b1"]
         waiting = asyncio.create_task(fetch(successor))
-        pid = successor._claims.pid
-        await eventually(lambda: on.sql.fetchval("select count(*) from pg_locks where pid = $1 and not granted", pid))
+        sent = successor._claims.statements
+        await eventually(lambda: successor._claims.statements > sent + 4)
         assert not waiting.done()
     assert bodies(await asyncio.wait_for(waiting, 5)) == [b"a1", b"a2"]
 
@@ -411,15 +413,10 @@ async def test_a_member_does_not_end_during_a_claim(on: Kit) -> None:
     _shards(first)._mine = ALL_SHARDS
     _shards(first)._leaving.clear()
     await _publish(on, b"a1")
-    row = await on.sql.fetchval("select id from streamfw.message")
-    async with on.sql.transaction():
-        await on.sql.execute("select from streamfw.message where id = $1 for update", row)
-        claiming = asyncio.create_task(first._claimer.claim(10, 1000))
-        pid = first._claims.pid
-        await eventually(lambda: on.sql.fetchval("select count(*) from pg_locks where pid = $1 and not granted", pid))
-        expire = "update streamfw.member set until = '-infinity'"
-        await second._claims.count(expire)
-        share = "select mine from streamfw.share_keys(1, 77, 30, 0, null, 0)"
-        assert await asyncio.wait_for(second._claims.value(share), 5) == 0
-    assert bodies((await claiming).deliveries) == [b"a1"]
+    await first._claims.fetch("begin")  # delays the commit of the claim
+    assert bodies((await first._claimer.claim(10, 1000)).deliveries) == [b"a1"]
+    await second._claims.count("update streamfw.member set until = '-infinity'")
+    share = "select mine from streamfw.share_keys(1, 77, 30, 0, null, 0)"
+    assert await asyncio.wait_for(second._claims.value(share), 5) == 0
+    await first._claims.fetch("commit")
     assert await second._claims.value(share) == ALL_SHARDS

@@ -88,8 +88,11 @@ MANY = 200 * A_ROW
 # after autovacuum has analysed a table.
 CALL = 1500
 SOME = f"array[{', '.join(map(str, range(1, 201)))}]"
-CLAIM = ("int, int, bigint, float8, int, bigint[], bigint[], bigint[]", f"1, 200, 42, 30, 1000000, {RANGES}")
-LOCK = ("int, int, int, bigint[], bigint[], bigint[]", f"1, 200, 1000000, {RANGES}", MANY)
+CLAIM = (
+    "int, int, bigint, float8, int, bigint[], bigint[], bigint[], bigint[]",
+    f"1, 200, 42, 30, 1000000, {RANGES}, array[0]",
+)
+LOCK = ("int, int, int, bigint[], bigint[], bigint[], bigint[]", f"1, 200, 1000000, {RANGES}, array[0]", MANY)
 ROLE = "array['jit'], array['off']"
 TAKE = "int, text[], bigint, int, {}, bigint, bool"
 PUBLISH_TYPES = "text[], text[], text[], bytea[], bytea[], int[], float8[], text[]"
@@ -102,14 +105,14 @@ PUBLISH_VALUES = (
 STATEMENTS: dict[str, tuple[str, str, int | None]] = {
     "claim": (*CLAIM, MANY),
     "claim_ordered": (
-        f"{CLAIM[0]}, bigint[], bigint, bigint, text[]",
-        f"{CLAIM[1]}, array[1, 2], {ALL_SHARDS}, 9, array['hot']",
+        f"{CLAIM[0]}, bigint[], bigint, bigint, text[], text",
+        f"{CLAIM[1]}, array[1, 2], {ALL_SHARDS}, 9, array['hot'], '3:9:5'",
         MANY,
     ),
     "tick": ("int", "1", 1000),
-    "tick_ordered": ("int, bigint[], bigint", f"1, array[1, 2], {ALL_SHARDS}", 1000),
+    "tick_ordered": ("int, bigint[], bigint, text[]", f"1, array[1, 2], {ALL_SHARDS}, array['hot']", 1000),
     "due": ("int", "1", 1000),
-    "due_ordered": ("int, bigint[], bigint", f"1, array[1, 2], {ALL_SHARDS}", 1000),
+    "due_ordered": ("int, bigint[], bigint, text[]", f"1, array[1, 2], {ALL_SHARDS}, array['hot']", 1000),
     "ack": ("bigint[], bigint[]", f"{SOME}, array[0]", 1000),
     "ack_ordered": ("bigint[], bigint[], int, bigint", f"{SOME}, array[0], 1, 9", 1000),
     "settle_others": (
@@ -163,7 +166,7 @@ STATEMENTS: dict[str, tuple[str, str, int | None]] = {
     "orphans": ("", "", 200),
     "turned_back": ("float8", "3600", None),
     "remove_group": ("text, text", "'small', 'a'", CALL),
-    "end_late": ("bigint[], text[]", f"{SOME}, {SOME}::text[]", MANY),
+    "end_late": ("bigint[], text[], float8[]", f"{SOME}, {SOME}::text[], {SOME}", MANY),
     "unlocked": ("bigint[]", SOME, MANY),
     "exist": ("bigint[]", SOME, 1000),
     "ours": ("bigint[], bigint[]", f"{SOME}, array[0]", 1000),
@@ -171,6 +174,14 @@ STATEMENTS: dict[str, tuple[str, str, int | None]] = {
     "bodies": ("bigint[], bigint", f"{SOME}, 0", 1000),
     "share_keys": ("int, bigint, float8, bigint, int, int", "1, 9, 30, 7, 5, 1", 1000),
     "usual_priority": ("int, bool", "1, true", 200),
+    "make_fair": ("int", "3", CALL),
+    "join_turns": ("bigint[]", SOME, MANY),
+    "end_holds": ("int, bigint", f"1, {ALL_SHARDS}", 200),
+    "put_back": (
+        "int, bigint, bigint[], bigint[], int[], float8[], bool[]",
+        "1, 9, array[2, 4], array[0, 0], array[2, 1], array[9, 0], array[false, false]",
+        300,
+    ),
     "move_turn": ("int, int", f"1, {FIRST_TURN + 5}", 200),
     "restart_turns": ("int", "1", 200),
     "seen": ("int, text", "1, 'a'", 200),

@@ -1,0 +1,93 @@
+"""SQL for subscriptions whose keys belong to one process each (`shards`).
+
+All rows of its keys are available to a process that it does not have open itself (``token <> all(..)``), whatever lease
+another one has left on them.
+"""
+
+from __future__ import annotations
+
+from streamfw_postgres.schema.fair import FIRST_TURN
+from streamfw_postgres.schema.members import ALL_SHARDS, SHARD_SQL
+
+# Parameter n: shards, one bit each.
+KEYS = f" and (${{n}}::bigint = {ALL_SHARDS} or (1::bigint << {SHARD_SQL.format(q='q')}) & ${{n}} <> 0)"
+# Parameter m: the tokens of this member's open rows. k: keys to pass over.
+FREE = f"""q.token <> all(${{m}}::bigint[]){KEYS}
+  and (q.key is null or q.key not in (select unnest(${{k}}::text[])) and (
+    not exists (select from {{schema}}.held_key h where h.consumer = $1)
+    or (select false from {{schema}}.held_key h where h.consumer = $1 and h.key_hash = hashtextextended(q.key, 0))
+      is null))"""
+
+# $1..$9 as in the plain claim, $10 tokens, $11 shards, $12 the member's token, $13 keys to pass over, $14 the snapshot
+# of the last claim. The last row is no message: it has a `Survey` in the place of the message id.
+#
+# - The lock on the member prevents that it ends between this check and the commit.
+# - `arrived`: the first row of each range that was committed since the last claim. The range begins there at the
+#   latest. ``offset 0`` keeps the planner from choosing another index.
+# - A row that another transaction has locked is skipped, together with the later ones of its key.
+CLAIM = f"""
+with member as materialized (
+  select o.consumer from {{schema}}.member o where o.consumer = $1 and o.token = $12 and o.until > now() for key share),
+commits (low, high) as (
+  select x, x from pg_snapshot_xip($14::text::pg_snapshot) x where pg_visible_in_snapshot(x, pg_current_snapshot())
+  union all
+  select pg_snapshot_xmax($14::text::pg_snapshot),
+    (pg_snapshot_xmax(pg_current_snapshot())::text::bigint - 1)::text::xid8),
+arrived as materialized (
+  select least(q.priority, {FIRST_TURN}) as range, min(array[q.priority, q.id]) as place
+  from commits t cross join lateral (
+    select a.priority, a.id, a.key, a.message_id, a.run_at from {{schema}}.message a
+    where a.consumer = $1 and a.key is not null and a.xid between t.low and t.high offset 0) q
+  where q.run_at is null{KEYS} group by 1),
+found as materialized (
+  select c.* from (
+    select u.until, least(array[u.priority, u.low], (
+      select array[a.place[1], a.place[2] - 1] from arrived a where a.range = least(u.priority, {FIRST_TURN}))) as start
+    from unnest($6::bigint[], $7::bigint[], $8::bigint[]) u (priority, low, until) offset 0) r
+  cross join lateral (
+    select q.priority, q.id, q.key from {{schema}}.message q
+    where q.consumer = (select consumer from member) and q.run_at is null
+      and (q.priority, q.id) > (r.start[1], r.start[2]) and q.priority < r.until
+      and q.id <> all($9::bigint[]) and {FREE}
+    order by q.priority, q.id limit $2) c
+  limit $2),
+got as materialized (
+  select m.id, m.key, m.run_at from {{schema}}.message m where m.id = any(array(select id from found))
+  for no key update skip locked),
+locked as materialized (select id, key from found except select id, key from got where run_at is null),
+skipped as materialized (
+  select f.* from found f
+  where f.id in (select id from locked) or f.id > (select min(l.id) from locked l where l.key = f.key)),
+taken as (
+  update {{schema}}.message m set {{leased}}
+  where m.id = any(array(select id from found except select id from skipped)) returning {{columns}})
+select * from taken
+union all
+select null, null, null, null, null, json_build_object(
+  'member', exists (select from member), 'snapshot', pg_current_snapshot()::text,
+  'arrived', array(select to_json(place) from arrived),
+  'skipped', array(select json_build_array(priority, id, key) from skipped))::text, null, null, null"""
+
+_OVER = """h.consumer = $1 and h.until <= now()
+  and (1::bigint << ((h.key_hash & 9223372036854775807) % 60)::int) & ${n}::bigint <> 0"""
+# More columns of a tick: the newest id (null without the right to read the sequence), and whether a hold is over.
+TICK = f""",
+  (select pg_sequence_last_value(s) from pg_get_serial_sequence('{{schema}}.message', 'id') n, to_regclass(n) s
+    where has_sequence_privilege(s, 'select')),
+  exists (select from {{schema}}.held_key h where {_OVER})"""
+# $1 consumer, $2 shards.
+END_HOLDS = f"delete from {{schema}}.held_key h where {_OVER}"
+
+# $1 consumer, $2 the member's token, $3 ids, $4 tokens, $5 next attempts, $6 seconds, $7 whether the key waits too.
+PUT_BACK = """
+with back as (
+  update {schema}.message m set token = 0, lease_until = '-infinity', attempt = u.attempt - 1,
+    recovered = m.recovered % 100,
+    run_at = case when u.after > 0 and not u.holds then now() + u.after * interval '1 s' end
+  from unnest($3::bigint[], $4::bigint[], $5::int[], $6::float8[], $7::bool[]) u (id, token, attempt, after, holds)
+  where m.id = u.id and m.token = u.token
+    and exists (select from {schema}.member o where o.consumer = $1 and o.token = $2)
+  returning m.key, u.after, u.holds)
+insert into {schema}.held_key (consumer, key_hash, until)
+select $1, hashtextextended(key, 0), now() + max(after) * interval '1 s' from back where holds group by 2
+on conflict (consumer, key_hash) do update set until = excluded.until"""
