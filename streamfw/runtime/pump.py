@@ -103,6 +103,8 @@ class Pump:
 
     async def open(self, connection: Connection) -> None:
         """Open the source. Raises `BrokerError`."""
+        if self.plan.limiter is not None:
+            await self.plan.limiter.connect(self.plan.subscription)
         self.source: Source = await connection.open(self.plan.subscription)
 
     def start(self) -> None:
@@ -110,7 +112,7 @@ class Pump:
         loop = asyncio.get_running_loop()
         self.state = "live"
         if self.plan.limiter is not None:
-            self.plan.limiter.open(self.lanes.now)
+            self.plan.limiter.open(self.lanes.now, lambda: self.worker_pool.ready)
         self.worker_pool.start()
         for coroutine in (self._fetch(), self.settler.run(self.source)):
             task = loop.create_task(coroutine)
@@ -188,6 +190,8 @@ class Pump:
             last = await self._end_tasks(deadline)
             left = last - asyncio.get_running_loop().time()
             await self._safely("flush", self.source.flush(last), left + GRACE)
+        if self.plan.limiter is not None:
+            await self._safely("giving its rate back", self.plan.limiter.close(), GRACE)
         if not self.stuck:
             await self._safely("close", self.source.close(), GRACE)
         self.state = "stopped"
@@ -234,6 +238,8 @@ class Pump:
             return Health(False, f"{self.state}: {self.error}" if self.error else self.state)
         for what, error in self.troubles.items():
             return Health(False, f"{what}: {error}")
+        if self.plan.limiter is not None and (trouble := self.plan.limiter.trouble):
+            return Health(False, trouble)
         if overdue := self.worker_pool.overdue():
             return Health(False, overdue)
         if self.on_crowded is None and self.lanes.retries and self._crowded:
