@@ -19,7 +19,9 @@ from typing import Final
 
 import msgspec
 
+from streamfw.broker import Health
 from streamfw.brokerkit.backoff import backoff
+from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import Component, RunningApp
 from streamfw.errors import BrokerError
 from streamfw.message import CONTENT_TYPE, Headers, Outgoing
@@ -31,6 +33,10 @@ __all__ = ["Scheduled", "Scheduler"]
 logger = logging.getLogger("streamfw")
 _LOOK: Final = 60.0  # seconds until the wall clock is read again
 _ON_TIME: Final = 60.0  # seconds by which a firing may be late and not count as missed
+_CHANGED: Final = (
+    "%s has changed from %r to %r, and counts from now. If these are two apps, they take each other's firings: give "
+    "each its own App(name=)"
+)
 _HEADERS: Final = Headers({CONTENT_TYPE: "application/json"})
 
 
@@ -52,17 +58,32 @@ class Scheduler(Component):
         self._next: dict[str, float] = {}
         self._ending = asyncio.Event()
         self._skew = 0.0
+        self._troubles = {one.name: Trouble(logger, one.name) for one in scheduled}
+        self._skipping: set[str] = set()
 
     async def begin(self, app: RunningApp) -> None:
         """See `Component.begin`."""
         self._app, self._ending = app, asyncio.Event()
         self._skew = asyncio.get_running_loop().time() - time.monotonic()
+        for one in self._scheduled:
+            rule = " ".join(one.schedule.name.split())
+            if earlier := await app.connection(one.broker).define_schedule(one.name, rule, self.now()):
+                logger.warning(_CHANGED, one.name, earlier, rule)
 
     async def run(self) -> None:
         """See `Component.run`."""
-        async with asyncio.TaskGroup() as tasks:
-            for one in self._scheduled:
-                tasks.create_task(self._fire_for_ever(one))
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                for one in self._scheduled:
+                    tasks.create_task(self._fire_for_ever(one))
+        except ExceptionGroup as errors:
+            first = errors.exceptions[0]
+            raise first from first.__cause__
+
+    def health(self) -> Health:
+        """See `Component.health`."""
+        reasons = [text for trouble in self._troubles.values() if (text := trouble.text)]
+        return Health(False, reasons[0]) if reasons else Health(True)
 
     def stop(self) -> None:
         """See `Component.stop`."""
@@ -71,7 +92,7 @@ class Scheduler(Component):
     def gauges(self) -> dict[str, float]:
         """The seconds until the next firing of each schedule."""
         now = time.time()
-        return {f"{name.replace('.', '_')}_due_in": due - now for name, due in self._next.items()}
+        return {f"{name.replace('.', '_').replace('-', '_')}_due_in": due - now for name, due in self._next.items()}
 
     def now(self) -> float:
         """Return the time of day, which a virtual clock of the event loop has moved."""
@@ -88,11 +109,11 @@ class Scheduler(Component):
                 else:
                     await self._fire(one, last)
                 attempts = 0
+                self._troubles[one.name].worked()
             except BrokerError as error:
                 if not error.transient:
                     raise
-                if not attempts:
-                    logger.warning("%s: %s; trying again", one.name, error)
+                self._troubles[one.name].failed(error)
                 attempts += 1
                 await self._sleep(min(backoff(attempts), 5.0))
 
@@ -105,9 +126,22 @@ class Scheduler(Component):
                 wanted = []
         else:
             wanted = due
+        if wanted and one.schedule.overlap == "skip" and await self._overlaps(one, last):
+            wanted = []
         if due:
-            messages = [_firing(one.name, moment) for moment in wanted]
+            messages = [_firing(one, moment) for moment in wanted]
             await self._app.connection(one.broker).fire(one.name, last, due[-1], messages)
+
+    async def _overlaps(self, one: Scheduled, last: float) -> bool:
+        """Return whether an earlier firing is unfinished. The first of several such cases in a row is logged."""
+        connection = self._app.connection(one.broker)
+        if not await connection.has_unfinished(one.name):
+            self._skipping.discard(one.name)
+            return False
+        if one.name not in self._skipping and await connection.fired(one.name, last) == last:
+            self._skipping.add(one.name)
+            logger.info("%s: firings are skipped until the last one has ended", one.name)
+        return True
 
     async def _sleep(self, seconds: float) -> None:
         try:
@@ -117,6 +151,7 @@ class Scheduler(Component):
             pass
 
 
-def _firing(name: str, moment: float) -> Outgoing:
-    at = datetime.fromtimestamp(moment, UTC).isoformat()
-    return Outgoing(name=name, body=msgspec.json.encode(at), message_id=f"{name}@{at}", headers=_HEADERS)
+def _firing(one: Scheduled, moment: float) -> Outgoing:
+    identity = f"{one.name}@{datetime.fromtimestamp(moment, UTC).isoformat()}"
+    body = msgspec.json.encode(one.schedule.local(moment).isoformat())
+    return Outgoing(name=one.name, body=body, message_id=identity, headers=_HEADERS)
