@@ -12,7 +12,7 @@ from streamfw import App, subscriber
 from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused, Rejected, Unavailable
 from streamfw_postgres import PostgresBroker, migrate
-from streamfw_postgres import connection as connection_module
+from streamfw_postgres.publish import unique_keys
 from tests.helpers import eventually
 from tests.services.postgres import Postgres
 
@@ -97,7 +97,7 @@ async def test_a_key_that_is_no_text_leaves_the_others_alone(broker: PostgresBro
 async def test_keys_of_finished_messages_are_removed(
     broker: PostgresBroker, database: Postgres, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection_module, "_SWEEP", 10)
+    monkeypatch.setattr(unique_keys, "SWEEP", 0.05)
 
     @subscriber("q", workers=10)
     async def done(number: int) -> None: ...
@@ -106,10 +106,18 @@ async def test_keys_of_finished_messages_are_removed(
         for number in range(30):
             await app.publish_unique("q", number, f"key-{number}")
         await eventually(lambda: app.snapshot().subscribers[0].counters["acked"] == 30)
-        await asyncio.gather(*(app.publish_unique("q", 1, "last") for _ in range(10)))
         connection = await database.connect()
         try:
-            assert await connection.fetchval("select count(*) from streamfw.unique_key") <= 1
+            async with connection.transaction():
+                await app.publish_unique("q", 1, "done", using=connection)
+                await app.publish_unique("q", 1, "later", delay=3600, using=connection)
+                await app.publish_unique("q", 1, "window", window=3600, using=connection)
+            await connection.execute(  # more than a page that stays, before the others
+                "insert into streamfw.unique_key (queue, key, until) "
+                "select 'a', n, 'infinity' from generate_series(1, 1500) n"
+            )
+            left = "select array_agg(key order by key) = '{later,window}' from streamfw.unique_key where queue = 'q'"
+            await eventually(lambda: connection.fetchval(left))
         finally:
             await connection.close()
 
@@ -118,10 +126,15 @@ async def test_without_its_migration_only_unique_messages_are_refused(database: 
     broker = PostgresBroker(database.dsn)
     await migrate(broker)
     connection = await database.connect()
-    await connection.execute("drop table streamfw.unique_migration; drop function streamfw.publish_unique")
+    await connection.execute("drop table streamfw.unique_migration; drop function streamfw.request_unique")
     await connection.execute("drop table streamfw.unique_key")
     await connection.close()
     async with App(broker=broker).running() as app:
         await app.publish("q", 1)
         with pytest.raises((Unavailable, BrokerRefused), match="'unique' of schema 'streamfw' does not exist"):
             await app.publish_unique("q", 1, "key")
+        connection = await database.connect()
+        await connection.execute("begin")
+        with pytest.raises(BrokerRefused, match="streamfw postgres migrate"):
+            await app.publish_unique("q", 1, "key", using=connection)
+        await connection.close()
