@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from itertools import takewhile
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal, TypeAlias, get_args
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 __all__ = ["MOST", "Cron", "Every", "Missed", "Overlap", "Schedule"]
@@ -50,7 +50,7 @@ class Schedule(ABC):
         """Return what is wrong with it."""
         known = ("once", "skip", "all")
         found = [] if self.missed in known else [f"missed={self.missed!r}: one of {', '.join(known)} is needed"]
-        if self.overlap not in ("allow", "skip"):
+        if self.overlap not in get_args(Overlap):
             found.append(f"overlap={self.overlap!r}: allow or skip is needed")
         elif self.overlap == "skip" and self.missed == "all":
             found.append(

@@ -1,0 +1,148 @@
+"""Schedules over restarts, replicas, releases and changes of the clocks."""
+
+import asyncio
+import time
+from datetime import datetime
+
+import pytest
+
+from streamfw import App, cron, every
+from streamfw.component import Component
+from streamfw.memory.broker import MemoryBroker
+from streamfw.scheduling import Cron
+from streamfw.scheduling.scheduler import Scheduler
+from streamfw_postgres import PostgresBroker
+from tests.helpers import eventually
+
+DAY = 86400
+
+
+def at(text):
+    return datetime.fromisoformat(text).timestamp()
+
+
+@pytest.fixture(params=["memory", "postgres"])
+def broker(request, database):
+    return MemoryBroker() if request.param == "memory" else PostgresBroker(database.dsn, auto_migrate=True, poll=0.05)
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """The time of day, in a list. It moves only when the test moves it."""
+    now = [at("2026-06-01T12:00Z")]
+    monkeypatch.setattr(Scheduler, "now", lambda self: now[0])
+    monkeypatch.setattr("streamfw.scheduling.scheduler._LOOK", 0.02)
+    return now
+
+
+async def fired(app, moment):
+    async def reached():
+        return await app.connection().fired(app.snapshot().subscribers[0].subscription.name, 0) == moment
+
+    await eventually(reached)
+
+
+def daily(seen, expression, **options):
+    @cron(expression, **options)
+    async def report(at: datetime):
+        seen.append(at.isoformat())
+
+    return report
+
+
+async def test_a_schedule_that_another_replica_is_creating(database):
+    sql = await database.connect()
+    async with PostgresBroker(database.dsn, auto_migrate=True).connect() as connection:
+        await connection.fired("other", 0)
+        async with sql.transaction():
+            await sql.execute("insert into streamfw.schedule (name, fired) values ('new', 5)")
+            asking = asyncio.create_task(connection.fired("new", time.time()))
+            blocked = (
+                "select count(*) from pg_locks where not granted and pg_backend_pid() = any(pg_blocking_pids(pid))"
+            )
+            await eventually(lambda: sql.fetchval(blocked))
+        assert await asking == 5
+    await sql.close()
+
+
+async def test_five_missed_days_in_local_time(broker, clock):
+    seen = []
+    report = daily(seen, "0 0 * * *", tz="Europe/Berlin", missed="all")
+    async with App(report, broker=broker).running():
+        pass
+    clock[0] += 5 * DAY
+    async with App(report, broker=broker).running():
+        await eventually(lambda: seen == [f"2026-06-0{day}T00:00:00+02:00" for day in range(2, 7)])
+
+
+async def test_a_changed_expression_counts_from_now(broker, clock, caplog):
+    seen = []
+    async with App(daily(seen, "0 3 * * *"), broker=broker).running():
+        clock[0] += 7200
+    async with App(daily(seen, "0 13 * * *", missed="all"), broker=broker).running():
+        clock[0] += DAY
+        await eventually(lambda: seen)
+    assert seen == ["2026-06-02T13:00:00+00:00"]
+    assert "has changed from 'cron 0 3 * * * (UTC)'" in caplog.text
+
+
+async def test_a_renamed_function_fires_once_and_another_app_by_itself(broker, clock):
+    seen, others = [], []
+
+    @cron("0 12 * * *", name="report")
+    async def renamed():
+        seen.append("new")
+
+    async with (
+        App(daily(seen, "0 12 * * *"), name="shop", broker=broker).running() as old,
+        App(renamed, name="shop", broker=broker).running(),
+        App(daily(others, "0 12 * * *", name="report"), name="blog", broker=broker).running(),
+    ):
+        clock[0] += DAY
+        await eventually(lambda: seen and others)
+        names = {one.name for one in await old.connection().queues() if one.group}
+    assert names == {"schedule.shop.report", "schedule.blog.report"}
+    assert (len(seen), len(others)) == (1, 1)
+
+
+async def test_firings_are_skipped_while_one_runs(broker, clock):
+    seen, go = [], asyncio.Event()
+
+    @every(days=1, overlap="skip", workers=2)
+    async def slow(at: datetime):
+        seen.append(at.day)
+        await go.wait()
+
+    async with App(slow, broker=broker).running() as app:
+        for _ in range(3):
+            clock[0] += DAY
+            await fired(app, clock[0])
+        go.set()
+        await eventually(lambda: app.snapshot().subscribers[0].counters["acked"])
+        clock[0] += DAY
+        await eventually(lambda: seen == [2, 5])
+
+
+@pytest.mark.parametrize("expression", ["30 2 * * *", "0 30 2 * * *"])
+def test_a_fixed_time_when_clocks_change(expression):
+    nightly = Cron(expression, "Europe/Berlin")
+    assert nightly.between(at("2026-03-28T12:00Z"), at("2026-03-29T12:00Z")) == [at("2026-03-29T03:00+02:00")]
+    assert nightly.between(at("2026-10-24T12:00Z"), at("2026-10-25T12:00Z")) == [at("2026-10-25T02:30+02:00")]
+    assert nightly.after(at("2026-10-25T02:10+01:00")) == at("2026-10-26T02:30+01:00"), "never in the past"
+
+
+@pytest.mark.parametrize("options", [{"overlap": True}, {"overlap": "skip", "missed": "all"}, {"name": "a.b"}], ids=str)
+def test_mistakes(options):
+    with pytest.raises(ExceptionGroup, match=f"{next(iter(options))}="):
+        App(daily([], "0 0 * * *", **options)).build()
+
+
+async def test_the_cause_in_a_group_of_errors_is_logged(caplog):
+    class Failing(Component):
+        async def run(self):
+            raise ExceptionGroup("unhandled errors in a TaskGroup", [TypeError("the cause")])
+
+    with pytest.raises(ExceptionGroup):
+        async with App(broker="memory://", components=[Failing()]).running():
+            await asyncio.Event().wait()
+    assert "TypeError: the cause" in caplog.text
