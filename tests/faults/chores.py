@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,12 +11,15 @@ from pathlib import Path
 from streamfw import App
 from streamfw_postgres import PostgresBroker, migrate
 from tests.faults.chores_member import FIRST
+from tests.faults.pace import Pace
 from tests.faults.processes import Processes
+from tests.helpers import eventually, worked_off
 from tests.services.postgres import Postgres
 
 __all__ = ["Chores", "chores_run"]
 
 MEMBERS = 3
+_MISSED = "select extract(epoch from max(at) - min(at))::int + 1 - count(distinct at) from strike"
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,36 +52,36 @@ async def chores_run(database: Postgres, directory: Path, *, seed: int, messages
     await connection.execute("create table strike (at timestamptz); create table chore (number int)")
     chance = random.Random(seed)
     members = Processes(directory, "chores_member", lambda log: [database.dsn, str(log)], "member")
-    done = 0
+    pace = Pace(messages, kills)
     try:
         async with App(broker=PostgresBroker(database.dsn)).running() as app:
             for _ in range(MEMBERS):
                 await members.start()
             pause = 0.7 * kills / max(1, messages // 100)
-            publishing = asyncio.create_task(_publish(app, messages, pause))
-            while done < kills:
+            publishing = asyncio.create_task(_publish(app, messages, pause, pace))
+            for _ in range(kills):
                 await asyncio.sleep(chance.uniform(0.2, 1.0))
-                members.check()
-                if ready := [name for name in members.names if members.begun(name)]:
-                    await members.kill(chance.choice(ready))
-                    await members.start()
-                    done += 1
+                name = chance.choice(members.names)
+                await members.until_begun(name)
+                await members.kill(name)
+                await members.start()
+                pace.fault_is_over()
             await publishing
-        end = time.monotonic() + 60 + messages / 50  # those that were in a killed process are handled apart
-        while (found := await connection.fetchval("select count(*) from chore")) < messages:
-            assert time.monotonic() < end, f"{found} of {messages} were finished in time"
-            await asyncio.sleep(0.2)
-        await asyncio.sleep(2 + 0.5)  # for what was missed, and for what might still come twice
+        await worked_off(lambda: connection.fetchval("select $1 - count(*) from chore", messages))
+        await eventually(lambda: connection.fetchval("select count(*) >= 3 from strike"))
+        await asyncio.sleep(2 + 0.5)  # for what might still come twice
+        await worked_off(lambda: connection.fetchval(_MISSED))
         await members.end()
         finished = Counter(row[0] for row in await connection.fetch("select number from chore"))
         strikes = await connection.fetch("select extract(epoch from at)::bigint from strike order by 1")
     finally:
         await members.abandon()
         await connection.close()
-    return Chores(messages, finished, [row[0] for row in strikes], done)
+    return Chores(messages, finished, [row[0] for row in strikes], kills)
 
 
-async def _publish(app: App, messages: int, pause: float) -> None:
+async def _publish(app: App, messages: int, pause: float, pace: Pace) -> None:
     for first in range(0, messages, 100):
+        await pace.turn(first)
         await app.publish_many(FIRST, range(first, min(first + 100, messages)))
         await asyncio.sleep(pause)

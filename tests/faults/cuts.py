@@ -23,7 +23,7 @@ from streamfw_postgres.queue import Form
 from tests.faults.ledger import Ledger, Verdict, judge, recorded
 from tests.faults.outages import locked_table
 from tests.faults.pace import Pace
-from tests.helpers import eventually
+from tests.helpers import eventually, worked_off
 from tests.services.postgres import OwnPostgres
 from tests.services.proxy import Proxy
 
@@ -139,11 +139,9 @@ class _Run:
     async def _terminate(self) -> None:
         connection = await asyncpg.connect(self.server.facts.dsn)
         try:
-            rows = await connection.fetch(
-                "select pid from pg_stat_activity where application_name like 'streamfw%' and pid <> pg_backend_pid()"
-            )
-            if rows:
-                await connection.execute("select pg_terminate_backend($1)", self.chance.choice(rows)[0])
+            ours = "select pid from pg_stat_activity where application_name like 'streamfw%'"
+            rows = await eventually(lambda: connection.fetch(ours))
+            await connection.execute("select pg_terminate_backend($1)", rows[int(self.chance.random() * len(rows))][0])
         finally:
             await connection.close()
 
@@ -164,7 +162,7 @@ class _Run:
         await asyncio.to_thread(self.server.kill)
         self.crashes.append(time.monotonic_ns())
         # An idle app finds out with its next poll.
-        await eventually(lambda: not self.app.health().ok, 5.0, "health tells that the server is away")
+        await eventually(lambda: not self.app.health().ok, message="health tells that the server is away")
         self.unhealthy_seen = True
         await asyncio.to_thread(self.server.start)
 
@@ -172,11 +170,7 @@ class _Run:
         """Wait until the queue is empty and the app healthy again."""
         connection = await asyncpg.connect(self.server.facts.dsn)
         try:
-            end = time.monotonic() + 60
-            while await connection.fetchval("select count(*) from streamfw.message") or not self.app.health().ok:
-                if time.monotonic() > end:
-                    left = await connection.fetch("select id, attempt, token, lease_until::text from streamfw.message")
-                    raise AssertionError(f"not settled: {left[:5]}, {self.app.health()}")
-                await asyncio.sleep(0.1)
+            await worked_off(lambda: connection.fetchval("select count(*) from streamfw.message"))
+            await eventually(lambda: self.app.health().ok)
         finally:
             await connection.close()

@@ -7,16 +7,18 @@ import os
 import random
 import subprocess
 import sys
-import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from uuid import uuid4
 
 from streamfw import App
 from streamfw_postgres import PostgresBroker, migrate
+from tests.faults.plan import fault_plan
+from tests.helpers import worked_off
 from tests.services.postgres import Postgres
 
 __all__ = ["Effects", "exactly_once_run"]
@@ -53,17 +55,29 @@ async def exactly_once_run(
     for one, table in ((selling, "sold"), (shipping, "shipped")):
         await migrate(PostgresBroker(one.dsn))
         await _execute(one, f"drop table if exists {table}; create table {table} (number int)")
-    async with App(broker=selling.dsn).running() as app:
-        await app.publish_many("orders", range(messages))
     chance = random.Random(seed)
     services = _Services(directory / "log", [selling.dsn, events, topic], [shipping.dsn, events, topic])
-    with services.running():
-        end = time.monotonic() + 60 + 5 * kills
-        while sum(services.kills.values()) < kills or await _count(shipping, "shipped") < messages:
-            assert time.monotonic() < end, f"it does not get done\n{services.log.read_text()[-3000:]}"
-            await asyncio.sleep(chance.uniform(0.3, 1.2))
-            if sum(services.kills.values()) < kills:
-                services.kill(chance.choice(("seller", "shipper")))
+    async with AsyncExitStack() as stack:
+        app = await stack.enter_async_context(App(broker=selling.dsn).running())
+        done = {}
+        for role, one, table in (("seller", selling, "sold"), ("shipper", shipping, "shipped")):
+            connection = await one.connect()
+            stack.push_async_callback(connection.close)
+            done[role] = partial(connection.fetchval, f"select count(distinct number) from {table}")
+
+        async def missing(role: str, wanted: int) -> int:
+            services.check()
+            return wanted - await done[role]()
+
+        stack.enter_context(services.running())
+        for turn, role in enumerate(fault_plan({"seller": 1, "shipper": 1}, kills, chance)):
+            # Each kill has its own portion of orders, and waits until its victim works.
+            before = await done[role]()
+            await app.publish_many("orders", range(messages * turn // kills, messages * (turn + 1) // kills))
+            await worked_off(partial(missing, role, before + 1), f"the {role} works, see {services.log}")
+            await asyncio.sleep(chance.uniform(0.0, 0.05))
+            services.kill(role)
+        await worked_off(partial(missing, "shipper", messages), f"all is shipped, see {services.log}")
         await asyncio.sleep(QUIET)
     return Effects(messages, await _numbers(selling, "sold"), await _numbers(shipping, "shipped"), services.kills)
 
@@ -90,10 +104,14 @@ class _Services:
         with self.log.open("ab") as output:
             self._running[role] = subprocess.Popen(command, cwd=ROOT, env=os.environ, stdout=output, stderr=output)
 
+    def check(self) -> None:
+        for role, process in self._running.items():
+            assert process.poll() is None, f"the {role} has ended by itself\n{self.log.read_text()[-3000:]}"
+
     def kill(self, role: str) -> None:
         """Kill a service, and start it again."""
+        self.check()
         process = self._running[role]
-        assert process.poll() is None, f"the {role} has ended by itself\n{self.log.read_text()[-3000:]}"
         process.kill()
         process.wait()
         self.kills[role] += 1
@@ -114,7 +132,3 @@ async def _numbers(database: Postgres, table: str) -> Counter[int]:
         return Counter(row["number"] for row in await connection.fetch(f"select number from {table}"))
     finally:
         await connection.close()
-
-
-async def _count(database: Postgres, table: str) -> int:
-    return len(await _numbers(database, table))

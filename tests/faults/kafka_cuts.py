@@ -30,7 +30,7 @@ from tests.faults.kafka_ledger import MemberLedger, read, recording
 from tests.faults.kafka_reader import lag
 from tests.faults.pace import Pace
 from tests.faults.rebalance_oracle import Fate, Findings, judge
-from tests.helpers import eventually
+from tests.helpers import eventually, worked_off
 from tests.services.kafka import OwnKafka
 
 __all__ = ["KafkaCutRun", "kafka_cut_run"]
@@ -46,7 +46,7 @@ OPTIONS: dict[str, Any] = {
     "publish_timeout": 5.0,
     "metadata_age": 2.0,
 }
-RED, GREEN = 20.0, 60.0  # seconds until health tells that the server is away, or all works again
+RED, GREEN = 60.0, 60.0  # seconds until health tells that the server is away, or all works again
 
 Fault: TypeAlias = Callable[[], Awaitable[None]]
 
@@ -247,10 +247,10 @@ class _Run:
     async def settled(self, group: str) -> None:
         """Wait until all is handled and committed, and the app is healthy."""
 
-        async def all_committed() -> bool:
-            return not any((await lag(self.server.facts, self.topic, group)).values())
+        async def uncommitted() -> int:
+            return sum((await lag(self.server.facts, self.topic, group)).values())
 
-        await eventually(all_committed, GREEN, "everything is committed")
+        await worked_off(uncommitted, "everything is committed")
         await eventually(lambda: self.app.health().ok, GREEN, "the app is healthy at the end")
 
 

@@ -18,6 +18,8 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 
 from streamfw_kafka.protocol.group_consumer import fresh_assignor
 from tests.faults.kafka_copier import GROUP, Work
+from tests.faults.pace import Pace
+from tests.helpers import eventually
 from tests.services.kafka import Kafka
 
 __all__ = ["CopyRun", "copy_run"]
@@ -61,8 +63,11 @@ async def copy_run(kafka: Kafka, *, seed: int, messages: int, kills: int, batch:
     over = asyncio.Event()
     visiting = asyncio.ensure_future(_visit(kafka, source, random.Random(seed), run, over))
     try:
-        publishing = asyncio.ensure_future(_publish(kafka, source, messages, kills * 1.0 + 1.0))
+        pace = Pace(messages, kills + 1)
+        publishing = asyncio.ensure_future(_publish(kafka, source, messages, kills * 1.0 + 1.0, pace))
+        await eventually(lambda: run.seen, message="the copiers have begun")
         for _ in range(kills):
+            pace.fault_is_over()
             await asyncio.sleep(rng.uniform(0.3, 1.7))
             victim = running.pop(rng.randrange(len(running)))
             victim.send_signal(signal.SIGKILL)
@@ -71,6 +76,7 @@ async def copy_run(kafka: Kafka, *, seed: int, messages: int, kills: int, batch:
             running.append(await _copier(kafka, source, target, batch))
         await publishing
         await watching
+        await eventually(lambda: run.visits >= 2 or visiting.done())
     finally:
         watching.cancel()
         over.set()
@@ -80,7 +86,8 @@ async def copy_run(kafka: Kafka, *, seed: int, messages: int, kills: int, batch:
                 process.terminate()
         codes = [await process.wait() for process in running]
     visiting.result()
-    assert codes == [0] * copiers, f"copiers ended with {codes}"
+    # One that is still importing ends by the signal itself.
+    assert set(codes) <= {0, -signal.SIGTERM}, f"copiers ended with {codes}"
     await _read_again(kafka, target, run)
     return run
 
@@ -109,10 +116,11 @@ async def _visit(kafka: Kafka, topic: str, rng: random.Random, run: CopyRun, ove
         run.visits += 1
 
 
-async def _publish(kafka: Kafka, topic: str, messages: int, seconds: float) -> None:
+async def _publish(kafka: Kafka, topic: str, messages: int, seconds: float, pace: Pace) -> None:
     pause = seconds / messages
     async with AIOKafkaProducer(bootstrap_servers=kafka.bootstrap, linger_ms=5) as producer:
         for first in range(0, messages, 50):
+            await pace.turn(first)
             some = range(first, min(first + 50, messages))
             bodies = [msgspec.json.encode(Work(number)) for number in some]
             await asyncio.gather(*[await producer.send(topic, body) for body in bodies])
@@ -125,7 +133,7 @@ async def _watch(kafka: Kafka, topic: str, run: CopyRun) -> None:
     consumer = AIOKafkaConsumer(
         topic, bootstrap_servers=kafka.bootstrap, isolation_level="read_committed", auto_offset_reset="earliest"
     )
-    seen: set[int] = set()
+    seen = run.seen
     async with consumer:
         changed = loop.time()
         while len(seen) < run.messages:

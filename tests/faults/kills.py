@@ -19,6 +19,7 @@ from streamfw_postgres import PostgresBroker
 from tests.faults.ledger import Verdict, judge
 from tests.faults.processes import Processes
 from tests.faults.worker import QUEUE
+from tests.helpers import eventually, worked_off
 
 __all__ = ["Fleet", "KillRun", "kill_run", "poison_run"]
 
@@ -72,14 +73,6 @@ async def _publish(connection: Connection, numbers: range, published: set[str]) 
     published.update(message.message_id for message in messages)
 
 
-async def _until(condition: Callable[[], bool], seconds: float, what: str) -> None:
-    end = time.monotonic() + seconds
-    while not condition():
-        if time.monotonic() > end:
-            raise AssertionError(f"not within {seconds} s: {what}")
-        await asyncio.sleep(0.02)
-
-
 async def kill_run(
     url: str,
     directory: Path,
@@ -106,13 +99,14 @@ async def kill_run(
             last = messages if round_ == kills - 1 else first + portion
             await _publish(connection, range(first, max(first, last)), published)
             # One that started late may find that the others have done everything already: it would never begin.
-            await _until(lambda: any(map(crew.begun, crew.names)), 60, "somebody handles something")
-            victim = chance.choice([name for name in crew.names if crew.begun(name)])
+            working = await eventually(lambda: list(filter(crew.begun, crew.names)), message="a worker has begun")
+            victim = working[int(chance.random() * len(working))]  # one draw, however many there are
             await asyncio.sleep(chance.random() * 0.3)
             await crew.kill(victim)
             await crew.start()
-        left, _ = await _drained(depth, 120)
+        await worked_off(lambda: _waiting(depth))
         await crew.end()
+        left = await _waiting(depth)
         killed = crew.killed
     verdict = judge(directory, published, killed, counted=form != "rowlock")
     return KillRun(verdict, len(killed), left, 0, time.monotonic() - began)
@@ -127,12 +121,13 @@ async def poison_run(
     async with _connected(url) as (connection, depth), fleet(url, directory, lease, form, poison=messages // 2) as crew:
         await _publish(connection, range(messages), published)
         await crew.start()
-        end = time.monotonic() + 120
-        while (state := await depth())[0]:
-            assert time.monotonic() < end, f"{state} after {len(crew.killed)} crashes"
+
+        async def waiting() -> int:
             if await crew.bury():
                 await crew.start()
-            await asyncio.sleep(0.05)
+            return await _waiting(depth)
+
+        await worked_off(waiting, "the queue gets empty", patience=120)
         await crew.bury()
         await crew.end()
         left, dead = await depth()
@@ -141,14 +136,8 @@ async def poison_run(
     return KillRun(verdict, len(killed), left, dead, time.monotonic() - began)
 
 
-async def _drained(depth: Depth, seconds: float) -> tuple[int, int]:
-    end = time.monotonic() + seconds
-    while True:
-        state = await depth()
-        if not state[0]:
-            return state
-        assert time.monotonic() < end, f"{state[0]} messages are left after {seconds} s"
-        await asyncio.sleep(0.1)
+async def _waiting(depth: Depth) -> int:
+    return (await depth())[0]
 
 
 @asynccontextmanager

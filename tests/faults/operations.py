@@ -22,7 +22,7 @@ from streamfw.broker import Connection
 from streamfw.message import Outgoing, new_message_id
 from streamfw_postgres import PostgresBroker
 from tests.faults.ledger import Verdict, judge
-from tests.helpers import eventually
+from tests.helpers import eventually, worked_off
 
 __all__ = ["OperationsRun", "reload_run", "service_run"]
 
@@ -178,6 +178,7 @@ async def _under_load(service: Service, url: str) -> AsyncIterator[Load]:
             flow = asyncio.create_task(load.flow())
             await service.start()
             yield load
+            await eventually(lambda: len(load.published) > 500)
             load.enough = True
             await flow
             await _emptied(load, service)
@@ -190,10 +191,11 @@ async def _under_load(service: Service, url: str) -> AsyncIterator[Load]:
 
 
 async def _emptied(load: Load, service: Service) -> None:
-    end = time.monotonic() + 120
-    while left := await load.waiting():
-        assert time.monotonic() < end, f"{left} messages are left: {service.tail()}"
-        await asyncio.sleep(0.05)
+    try:
+        await worked_off(load.waiting, "the queue gets empty")
+    except AssertionError as error:
+        error.add_note(service.tail())
+        raise
 
 
 async def service_run(url: str, directory: Path, *, seed: int, each: int, form: str = "lease") -> OperationsRun:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,7 +11,9 @@ from pathlib import Path
 from streamfw import App
 from streamfw_postgres import PostgresBroker
 from tests.faults.order_member import LEASE, QUEUE, Step
+from tests.faults.pace import Pace
 from tests.faults.processes import Processes
+from tests.helpers import worked_off
 from tests.services.postgres import Postgres
 
 __all__ = ["Steps", "order_run"]
@@ -46,21 +47,20 @@ async def order_run(database: Postgres, directory: Path, *, seed: int, per_key: 
         "drop table if exists step; create table step (at bigint generated always as identity, key text, number int)"
     )
     chance, happened = random.Random(seed), Counter[str]()
+    pace = Pace(per_key, events)
     members = Processes(directory, "order_member", lambda log: [database.dsn, str(log)], "member")
     try:
         async with App(broker=PostgresBroker(database.dsn, auto_migrate=True)).running() as app:
-            publishing = asyncio.create_task(_publish(app, per_key, events))
+            publishing = asyncio.create_task(_publish(app, per_key, events, pace))
             for _ in range(3):
                 await members.start()
             for _ in range(events):
                 await asyncio.sleep(chance.uniform(0.2, 0.8))
                 members.check()
                 happened[await _event(members, chance)] += 1
+                pace.fault_is_over()
             await publishing
-        end = time.monotonic() + 30 + KEYS * per_key / 100
-        while (noted := await connection.fetchval("select count(*) from step")) < KEYS * per_key:
-            assert time.monotonic() < end, f"{noted} of {KEYS * per_key} were noted in time"
-            await asyncio.sleep(0.2)
+        await worked_off(lambda: connection.fetchval("select $1 - count(*) from step", KEYS * per_key))
         await members.end()
         rows = await connection.fetch("select key, array_agg(number order by at) from step group by key")
     finally:
@@ -69,9 +69,10 @@ async def order_run(database: Postgres, directory: Path, *, seed: int, per_key: 
     return Steps(per_key, dict(map(tuple, rows)), happened)
 
 
-async def _publish(app: App, per_key: int, events: int) -> None:
+async def _publish(app: App, per_key: int, events: int, pace: Pace) -> None:
     """Publish for about as long as the events take."""
     for number in range(per_key):
+        await pace.turn(number)
         steps = [Step(f"key-{n}", number) for n in range(KEYS)]
         await app.publish_many(QUEUE, steps, key_of=lambda step: step.key)
         await asyncio.sleep(0.4 * events / per_key)
@@ -86,6 +87,7 @@ async def _event(members: Processes, chance: random.Random) -> str:
         await members.start()
         return what
     name = chance.choice(names)
+    await members.until_begun(name)
     if what == "killed":
         await members.kill(name)
     elif what == "left":

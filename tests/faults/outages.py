@@ -20,7 +20,7 @@ from streamfw.errors import OutcomeUnknown
 from streamfw.message import new_message_id
 from streamfw_postgres import PostgresBroker, Transaction
 from streamfw_postgres.queue import Form
-from tests.helpers import eventually
+from tests.helpers import eventually, worked_off
 from tests.services.postgres import OwnPostgres
 
 __all__ = ["OutageRun", "locked_table", "outage_run"]
@@ -129,10 +129,6 @@ async def locked_table(server: OwnPostgres, seconds: float) -> int:
 async def _drained(server: OwnPostgres) -> None:
     connection = await asyncpg.connect(server.facts.dsn)
     try:
-
-        async def is_empty() -> bool:
-            return not await connection.fetchval(LEFT, QUEUE)
-
-        await eventually(is_empty, 120, "everything is handled")
+        await worked_off(lambda: connection.fetchval(LEFT, QUEUE))
     finally:
         await connection.close()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
 
 from streamfw import App, subscriber
@@ -12,6 +13,7 @@ from streamfw_postgres.queue import Form
 def main(url: str, form: Form) -> None:
     @subscriber("from", workers=4, transactional=True, publishes="to")
     async def move(number: int) -> int:
+        await asyncio.sleep(0.003)  # so that a fast machine is still at work when the kill comes
         return number
 
     App(move, broker=PostgresBroker(url, form=form, lease=1.0, poll=0.1), drain_timeout=5.0).run()

@@ -9,10 +9,11 @@ from asyncio.subprocess import Process
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from tests.helpers import PATIENCE, eventually
+
 __all__ = ["Processes"]
 
 ROOT = Path(__file__).resolve().parents[2]
-PATIENCE = 40.0  # seconds for a process to drain
 
 
 class Processes:
@@ -95,6 +96,15 @@ class Processes:
         """Whether it has written something into its ledger."""
         path = self._directory / f"{name}.log"
         return path.exists() and path.stat().st_size > 0
+
+    async def until_begun(self, name: str) -> None:
+        """Wait until it has written into its ledger."""
+
+        def begun() -> bool:
+            self.check()
+            return self.begun(name)
+
+        await eventually(begun, message=f"{name} begins")
 
     def tail(self, name: str) -> str:
         """The end of what it printed."""

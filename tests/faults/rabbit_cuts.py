@@ -25,19 +25,18 @@ from tests.brokers.rabbit_broker_kit import raw
 from tests.brokers.rabbit_kit import TRANSPORTS, TransportName
 from tests.faults.findings import Judged, Pauses
 from tests.faults.pace import Pace
+from tests.faults.plan import fault_plan
 from tests.faults.processes import Processes
 from tests.faults.rabbit_app import DEAD, GROUP, QUEUES, RETRIES, app_of
 from tests.faults.rabbit_faults import KINDS, Faults
 from tests.faults.rabbit_flow import Flow
 from tests.faults.rabbit_ledger import RabbitLedger, Watch, read, recording
 from tests.faults.rabbit_oracle import judge
-from tests.helpers import eventually, pumps_of
+from tests.helpers import pumps_of, worked_off
 from tests.services.proxy import Proxy
 from tests.services.rabbit import OwnRabbit, Rabbit
 
 __all__ = ["RabbitCutRun", "rabbit_cut_run"]
-
-SETTLED = 60.0  # seconds until all is handled, at the end
 
 
 @dataclass(slots=True)
@@ -107,7 +106,7 @@ async def rabbit_cut_run(
 async def _all_handled(flow: Flow, watch: Watch, app: App, facts: Rabbit) -> None:
     """Wait for it; who fails says which ids are missing, and where messages are."""
     try:
-        await eventually(lambda: not flow.missing(watch.look()), SETTLED, "all that was published is handled")
+        await worked_off(lambda: len(flow.missing(watch.look())), "all that was published is handled")
     except AssertionError as error:
         missing = flow.missing(watch.look())
         error.add_note(f"missing: {[(number, flow.published[number]) for number in missing[:50]]} of {len(missing)}")
@@ -126,11 +125,7 @@ async def _ended(others: Processes) -> AsyncIterator[None]:
 
 
 def _plan(faults: int, chance: random.Random) -> list[str]:
-    """So many of the faults that there are: each once, and the rest by weight, in any order."""
-    every = [*KINDS, *(name for name, kind in KINDS.items() for _ in range(kind.weight - 1))]
-    plan = [every[number % len(every)] for number in range(faults)]
-    chance.shuffle(plan)
-    return plan
+    return fault_plan({name: kind.weight for name, kind in KINDS.items()}, faults, chance)
 
 
 async def _nothing_left(facts: Rabbit) -> None:

@@ -29,7 +29,7 @@ from tests.services.rabbit import OwnRabbit, Rabbit
 
 __all__ = ["KILLED", "KINDS", "Faults"]
 
-RED, GREEN = 20.0, 60.0  # seconds until health tells what is away, or all works again
+RED, GREEN = 60.0, 60.0  # seconds until health tells what is away, or all works again
 SILENT: Final = 2 * HEARTBEAT + 1.5  # seconds after which a silent peer is known to be dead
 APP: Final = "app"  # the process in which all of this runs
 UNKNOWN_TAG: Final = 2**40

@@ -28,7 +28,7 @@ from tests.faults.kafka_ledger import read
 from tests.faults.processes import Processes
 from tests.faults.rebalance_member import SESSION
 from tests.faults.rebalance_oracle import Fate, Findings, judge, out_of_order
-from tests.helpers import eventually
+from tests.helpers import eventually, worked_off
 from tests.services.kafka import Kafka, OwnKafka
 
 __all__ = ["Mode", "RebalanceRun", "rebalance_run"]
@@ -273,11 +273,11 @@ async def _together(run: _Run, bootstrap: str, topic: str, messages: int, events
 
 
 async def _finished(group: Group, crew: Members, messages: int) -> None:
-    end = time.monotonic() + 90
-    while (committed := await group.committed()) < messages:
+    async def uncommitted() -> int:
         crew.check()
-        assert time.monotonic() < end, f"{committed} of {messages} are committed; {crew.names}"
-        await asyncio.sleep(0.1)
+        return messages - await group.committed()
+
+    await worked_off(uncommitted, "everything is committed")
 
 
 @asynccontextmanager

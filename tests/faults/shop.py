@@ -13,7 +13,7 @@ from streamfw import App, UnitConnection, subscriber
 from streamfw.inbox import Inbox
 
 OPTIONS = {
-    "kafka": {"create_topics": True, "session_timeout": 6.0, "heartbeat": 0.2, "commit_every": 0.05},
+    "kafka": {"create_topics": True, "session_timeout": 3.0, "heartbeat": 0.2, "commit_every": 0.05},
     "amqp": {},
 }
 

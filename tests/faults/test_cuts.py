@@ -10,7 +10,6 @@ from tests.faults.cuts import cut_run
 from tests.services.postgres import OwnPostgres
 
 
-@pytest.mark.timeout(180)
 @pytest.mark.parametrize("form", ["lease", "rowlock", "journal"])
 async def test_twenty_cuts_under_a_running_app_lose_nothing(
     own_durable_postgres: OwnPostgres, tmp_path: Path, form: str

@@ -4,15 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 from tests.faults.kafka_cuts import kafka_cut_run
 from tests.services.kafka import OwnKafka
 
-pytestmark = pytest.mark.xdist_group("kafka-cuts")
 
-
-@pytest.mark.timeout(240)
 async def test_a_server_that_goes_away_under_a_running_app_loses_nothing(own_kafka: OwnKafka, tmp_path: Path) -> None:
     run = await kafka_cut_run(own_kafka, tmp_path, seed=1, messages=600, faults=10)
     print(run)
@@ -23,7 +18,6 @@ async def test_a_server_that_goes_away_under_a_running_app_loses_nothing(own_kaf
     assert run.unhealthy_seen >= 1, "health told of a server that was away"
 
 
-@pytest.mark.timeout(240)
 async def test_the_loss_of_one_node_of_three_under_a_running_app_loses_nothing(
     own_kafka_cluster: OwnKafka, tmp_path: Path
 ) -> None:

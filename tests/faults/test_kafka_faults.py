@@ -27,8 +27,6 @@ from tests.faults.kafka_reader import admin, broker, lag, member, publish, readi
 from tests.helpers import eventually, pumps_of
 from tests.services.kafka import Kafka
 
-pytestmark = pytest.mark.xdist_group("kafka-faults")
-
 
 def numbered(first: int, last: int) -> list[bytes]:
     return [b"%d" % number for number in range(first, last)]

@@ -9,10 +9,7 @@ import pytest
 from tests.faults.operations import reload_run, service_run
 from tests.services.postgres import Postgres
 
-pytestmark = pytest.mark.xdist_group("operations")
 
-
-@pytest.mark.timeout(240)
 @pytest.mark.parametrize(("form", "seed"), [("lease", 1), ("rowlock", 2)])
 async def test_signals_and_kills_under_load_lose_nothing(
     database: Postgres, tmp_path: Path, form: str, seed: int
@@ -23,7 +20,6 @@ async def test_signals_and_kills_under_load_lose_nothing(
     assert run.operations == {"SIGTERM": 1, "SIGHUP": 1, "kill": 1}
 
 
-@pytest.mark.timeout(240)
 @pytest.mark.parametrize(("form", "seed"), [("lease", 3), ("rowlock", 4)])
 async def test_hot_reloads_under_load_lose_nothing_and_repeat_nothing(
     database: Postgres, tmp_path: Path, form: str, seed: int

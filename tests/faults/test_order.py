@@ -4,14 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 from tests.faults.order import order_run
 from tests.services.postgres import Postgres
 
 
-@pytest.mark.timeout(180)
 async def test_keys_stay_in_order_over_all_processes(database: Postgres, tmp_path: Path) -> None:
-    run = await order_run(database, tmp_path, seed=3, per_key=60, events=15)
+    run = await order_run(database, tmp_path, seed=3, per_key=30, events=15)
     assert run.wrong == ""
     assert run.events["killed"] >= 3

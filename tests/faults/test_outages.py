@@ -10,7 +10,6 @@ from tests.faults.outages import outage_run
 from tests.services.postgres import OwnPostgres
 
 
-@pytest.mark.timeout(240)
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
 async def test_transactional_handlers_take_effect_once_through_outages(
     own_durable_postgres: OwnPostgres, form: Literal["lease", "rowlock"]

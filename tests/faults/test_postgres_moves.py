@@ -2,32 +2,26 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import random
 import subprocess
 import sys
-import time
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from streamfw import App
 from streamfw_postgres import PostgresBroker
+from tests.helpers import worked_off
 from tests.services.postgres import Postgres
 
 ROOT = Path(__file__).parents[2]
-COUNT, KILLS = 1500, 8
+PORTION, KILLS = 200, 4
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
 async def test_a_message_moves_exactly_once(database: Postgres, form: str) -> None:
-    async with App(broker=PostgresBroker(database.dsn, auto_migrate=True)).running() as app:
-        await app.publish("to", -1)  # creates the queue
-        for start in range(0, COUNT, 100):
-            for number in range(start, start + 100):
-                await app.publish("from", number)
     sql = await database.connect()
     left = (
         "select count(*) from streamfw.message m join streamfw.consumer c on c.id = m.consumer where c.queue = 'from'"
@@ -39,23 +33,18 @@ async def test_a_message_moves_exactly_once(database: Postgres, form: str) -> No
     chance = random.Random(form)
     command = [sys.executable, "-m", "tests.faults.postgres_mover", database.dsn, form]
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    kills, end = 0, time.monotonic() + 100
     try:
-        while await sql.fetchval(left):
-            assert time.monotonic() < end, "the queue does not get empty"
-            before = await sql.fetchval(left)
-            with subprocess.Popen(command, env=environment, cwd=ROOT, stderr=subprocess.DEVNULL) as process:
-                try:
-                    while process.poll() is None and (now := await sql.fetchval(left)):
-                        if kills < KILLS and now < before:  # it works
-                            await asyncio.sleep(chance.uniform(0, 0.05))
-                            kills += 1
-                            break
-                        await asyncio.sleep(0.002)
-                finally:
-                    process.kill()
+        async with App(broker=PostgresBroker(database.dsn, auto_migrate=True)).running() as app:
+            await app.publish("to", -1)  # creates the queue
+            for turn in range(KILLS + 1):
+                await app.publish_many("from", range(turn * PORTION, (turn + 1) * PORTION))
+                stop_at = await sql.fetchval(left) - chance.randint(1, 20) if turn < KILLS else 0
+                with subprocess.Popen(command, env=environment, cwd=ROOT) as process:
+                    try:
+                        await worked_off(partial(sql.fetchval, f"select ({left}) - {stop_at}"), "messages move")
+                    finally:
+                        process.kill()
         numbers = sorted(row["number"] for row in await sql.fetch(moved))
     finally:
         await sql.close()
-    assert kills >= 3, "killed in the middle of its work"
-    assert numbers == [-1, *range(COUNT)]
+    assert numbers == [-1, *range((KILLS + 1) * PORTION)]

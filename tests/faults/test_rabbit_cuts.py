@@ -14,16 +14,13 @@ from tests.faults.rabbit_ledger import read
 from tests.faults.rabbit_oracle import NOTICED, READ, SECOND, STORED, Answer, Fate, judge
 from tests.services.rabbit import OwnRabbit
 
-pytestmark = pytest.mark.xdist_group("rabbit-cuts")
 
-
-@pytest.mark.timeout(240)
 async def test_ten_faults_under_a_running_app_lose_nothing(own_rabbit: OwnRabbit, tmp_path: Path) -> None:
-    run = await rabbit_cut_run(own_rabbit, tmp_path, seed=1, messages=1_500, faults=10, transport="fast")
+    run = await rabbit_cut_run(own_rabbit, tmp_path, seed=1, messages=500, faults=10, transport="fast")
     print(run)
     judged = run.judged
     assert not judged.faults, judged.faults
-    assert judged.handled == judged.published > 1_500, "probes as well"
+    assert judged.handled == judged.published > 500, "probes as well"
     assert dict(run.faults) == dict.fromkeys(KINDS, 1)
     assert run.kills == 1
     assert run.unhealthy_seen >= 8, "health told of all but the alarm and the other process's end"

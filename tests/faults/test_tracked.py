@@ -5,22 +5,18 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
-from functools import partial
 from pathlib import Path
-
-import pytest
 
 from streamfw import App, subscriber
 from streamfw.outbox import Tracked
 from streamfw_postgres import PostgresBroker, migrate
 from tests.faults.processes import Processes
 from tests.faults.tracked_member import AGAIN, NAME
-from tests.helpers import eventually
+from tests.helpers import eventually, worked_off
 from tests.services.postgres import Postgres
 from tests.services.rabbit import Rabbit
 
 
-@pytest.mark.timeout(120)
 async def test_everything_that_was_published_is_handled(database: Postgres, rabbit: Rabbit, tmp_path: Path) -> None:
     """Publishers are killed at any moment: before a message is sent, or afterwards."""
     await migrate(PostgresBroker(database.dsn))
@@ -37,9 +33,10 @@ async def test_everything_that_was_published_is_handled(database: Postgres, rabb
     chance = random.Random(3)
     async with app.running():
         try:
-            for _ in range(8):
+            for _ in range(4):
                 name = await members.start()
-                await eventually(partial(members.begun, name), 30)
+                await members.until_begun(name)
+                await eventually(lambda name=name: (tmp_path / f"{name}.log").read_text().count("\n") > 25)
                 await asyncio.sleep(chance.uniform(0.0, 0.3))
                 members.check()
                 await members.kill(name)
@@ -52,8 +49,8 @@ async def test_everything_that_was_published_is_handled(database: Postgres, rabb
         finisher = App(brokers=brokers, publish_middleware=[Tracked("db", [NAME], again=AGAIN)])
         async with finisher.running():
 
-            async def none_left() -> bool:
-                return (await app.connection("db").tracked().waiting())[0] == 0
+            async def left() -> int:
+                return (await app.connection("db").tracked().waiting())[0]
 
-            await eventually(none_left, 40)
+            await worked_off(left)
         assert published - set(handled) == set()

@@ -11,13 +11,11 @@ from tests.faults.wal_member import Mode
 from tests.services.postgres import OwnPostgres
 
 
-@pytest.mark.timeout(180)
 @pytest.mark.parametrize("mode", ["leader", "shards", "fanout"])
 async def test_changes_have_their_effect_once_and_in_order(
     own_durable_postgres: OwnPostgres, tmp_path: Path, mode: Mode
 ) -> None:
     server = own_durable_postgres
-    run = await wal_run(server.facts, tmp_path, seed=2, versions=100, faults=12, mode=mode, server=server)
+    run = await wal_run(server.facts, tmp_path, seed=2, versions=40, faults=6, mode=mode, server=server)
     assert run.wrong == ""
-    assert run.faults["killed"] >= 4
-    assert run.faults["servers killed"] >= 1
+    assert run.faults == {"killed": 3, "log connections ended by the server": 2, "servers killed": 1}

@@ -13,15 +13,19 @@ from typing import Any
 import asyncpg
 
 from streamfw_postgres import PostgresBroker, migrate
+from tests.faults.pace import Pace
+from tests.faults.plan import fault_plan
 from tests.faults.processes import Processes
 from tests.faults.wal_member import MODES, Mode
-from tests.helpers import eventually
+from tests.helpers import eventually, worked_off
 from tests.services.postgres import OwnPostgres, Postgres
 
 __all__ = ["Noted", "wal_run"]
 
 MEMBERS, KEYS, PARCELS = 3, 20, 3_000
 _SLOTS = "from pg_replication_slots where slot_name like 'streamfw_count%'"
+_END_READERS = f"select pg_terminate_backend(active_pid) {_SLOTS} and active"
+_KILLED, _ENDED, _SERVER = "killed", "log connections ended by the server", "servers killed"
 _AWAY = (
     *(OSError, asyncpg.InterfaceError, asyncpg.InternalClientError),
     *(asyncpg.PostgresConnectionError, asyncpg.OperatorInterventionError),
@@ -103,7 +107,7 @@ create table parcel (id int primary key, version int not null);
 create table parcel_copy (id int primary key, version int not null)""",
     )
     await admin("execute", "insert into parcel select g, 0 from generate_series(1, $1::int) g", PARCELS)
-    chance = random.Random(seed)
+    chance, pace = random.Random(seed), Pace(versions, faults)
     places: dict[str, str] = {}  # of the members that are alive, because each reader of a fan-out has its own slot
 
     def arguments(log: Path) -> list[str]:
@@ -116,29 +120,28 @@ create table parcel_copy (id int primary key, version int not null)""",
     try:
         for _ in range(MEMBERS):
             await members.start()
-        await eventually(lambda: admin("fetchval", f"select count(*) = $1 {_SLOTS} and active", MODES[mode]), 30)
-        writing = asyncio.create_task(_write(database, versions, 0.5 * faults / versions))
-        while done.total() < faults:
-            await asyncio.sleep(chance.uniform(0.2, 0.8))
-            members.check()
-            ready = [name for name in members.names if members.begun(name)]
-            if server is not None and chance.random() < 0.05:
-                await asyncio.to_thread(server.kill)
-                await asyncio.to_thread(server.start)
-                done["servers killed"] += 1
-            elif chance.random() < 0.3:
-                await admin("execute", f"select pg_terminate_backend(active_pid) {_SLOTS} and active")
-                done["log connections ended by the server"] += 1
-            elif ready:
-                name = chance.choice(ready)
-                await members.kill(name)
-                del places[name]
-                await members.start()
-                done["killed"] += 1
-        await writing
-        await _reached(lambda: admin("fetchval", "select count(*) >= $1 from noted", KEYS * versions))
+        await eventually(lambda: admin("fetchval", f"select count(*) = $1 {_SLOTS} and active", MODES[mode]))
+        async with asyncio.TaskGroup() as writing:
+            writing.create_task(_write(database, versions, 0.5 * faults / versions, pace))
+            for kind in fault_plan({_KILLED: 13, _ENDED: 6, _SERVER: int(server is not None)}, faults, chance):
+                await asyncio.sleep(chance.uniform(0.2, 0.8))
+                members.check()
+                if kind == _SERVER:
+                    await asyncio.to_thread(server.kill)
+                    await asyncio.to_thread(server.start)
+                elif kind == _ENDED:
+                    await eventually(lambda: admin("fetch", _END_READERS))
+                else:
+                    name = chance.choice(members.names)
+                    await members.until_begun(name)
+                    await members.kill(name)
+                    del places[name]
+                    await members.start()
+                done[kind] += 1
+                pace.fault_is_over()
+        await _reached(lambda: admin("fetchval", "select $1 - count(*) from noted", KEYS * versions))
         if mode != "fanout":
-            await _reached(lambda: admin("fetchval", f"select ({_DIFFERENT}) = 0"))
+            await _reached(lambda: admin("fetchval", _DIFFERENT))
         await asyncio.sleep(1.0)  # for what might come twice
         await members.end()
         noted: dict[int, list[int]] = defaultdict(list)
@@ -152,20 +155,21 @@ create table parcel_copy (id int primary key, version int not null)""",
     return Noted(versions, different, dict(noted), done)
 
 
-async def _reached(condition: Callable[[], Awaitable[object]]) -> None:
+async def _reached(left: Callable[[], Awaitable[int]]) -> None:
     """Wait for the end of the work. If it does not come, `Noted.wrong` says what is missing."""
     try:
-        await eventually(condition, 60)
+        await worked_off(left)
     except AssertionError:
         pass
 
 
-async def _write(database: Postgres, versions: int, pause: float) -> None:
+async def _write(database: Postgres, versions: int, pause: float, pace: Pace) -> None:
     admin = Admin(database)
     rows = "insert into counter select g, 0 from generate_series(0, $1::int - 1) g on conflict do nothing"
     try:
         await admin("execute", rows, KEYS)
         for version in range(1, versions):
+            await pace.turn(version)
             await admin("execute", "update counter set version = $1 where version < $1", version)
             await admin("execute", "update parcel set version = $1 where id % 500 = $1 % 500", version)
             await admin("execute", "delete from parcel where id = $1", 7 * version)
