@@ -3,10 +3,12 @@
 
 BROKER ?= postgres+embedded://.cache/demo
 PY := .venv/bin/python
-# Three workers suit two cores: much of their time they wait. Servers are shared between them.
-WORKERS ?= 3
+# Five workers suit two cores: much of their time they wait. Servers are shared between them.
+WORKERS ?= 5
+# Tests start hundreds of interpreters, and each would compile all sources again.
+unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test soak lint bench docs clean
+.PHONY: demo quick test soak lint bench docs clean
 
 .venv/.%: pyproject.toml scripts/setup
 	scripts/setup $*
@@ -22,12 +24,18 @@ demo: .venv/.$(if $(filter kafka%,$(BROKER)),kafka,$(if $(filter amqp%,$(BROKER)
 	$(PY) -m examples.webhooks --broker "$(BROKER)"
 endif
 
+# The core on the memory broker, without servers.
+quick: .venv/.test
+	$(PY) -m pytest -n 3 --quick tests/unit tests/conformance/test_memory.py $(ARGS)
+
 test: .venv/.test
 	$(PY) -m pytest -n $(WORKERS) --dist loadgroup $(ARGS)
 
-# The full fault suites; resumes where it was stopped, and writes docs/reliability/results.json.
+# The full fault suites, which resume where they were stopped and write docs/reliability/results.json. Then the tests
+# that are marked `soak`, unless ARGS has --only.
 soak: .venv/.test
 	$(PY) -m tests.faults.soak $(ARGS)
+	$(if $(filter --only%,$(ARGS)),,$(PY) -m pytest -n 2 --dist loadgroup --soak -m soak)
 
 lint: .venv/.test
 	.venv/bin/ruff check .

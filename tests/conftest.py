@@ -19,7 +19,7 @@ from tests.services import postgres as services
 from tests.services import rabbit as rabbit_services
 from tests.services._homes import keep_files_in_memory
 
-pytest_plugins = ["tests.leaked_connections"]
+pytest_plugins = ["tests.leaked_connections", "tests.selection"]
 
 keep_files_in_memory()
 
@@ -33,13 +33,6 @@ LoopFactory = Callable[[], asyncio.AbstractEventLoop]
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--loop", choices=("asyncio", "uvloop"), default="asyncio", help="event loop of the async tests")
-    parser.addoption("--soak", action="store_true", help="also run the tests that are marked `soak`")
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if not config.getoption("--soak"):
-        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("soak")])
-        items[:] = [item for item in items if not item.get_closest_marker("soak")]
 
 
 def pytest_collection_finish() -> None:
