@@ -11,7 +11,9 @@ from __future__ import annotations
 import asyncio
 import gc
 import itertools
+import selectors
 import sys
+import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
@@ -72,6 +74,27 @@ def count_calls(job: Job) -> Calls:
     return Calls(*(round((more - less) / (HIGH - LOW), 3) for less, more in zip(low, high, strict=True)))
 
 
+class _IdleSelector(selectors.SelectSelector):
+    idle = 0.0
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        ready = super().select(timeout)
+        if timeout and not ready:
+            self.idle += timeout + 1e-6
+        return ready
+
+
+class _TimelessLoop(asyncio.SelectorEventLoop):
+    """Its time passes only while it is idle. Otherwise a slower machine would count more periodic timers."""
+
+    def __init__(self) -> None:
+        self._began, self._waiting = time.monotonic(), _IdleSelector()
+        super().__init__(self._waiting)
+
+    def time(self) -> float:
+        return self._began + self._waiting.idle
+
+
 def _counted(job: Job, count: int) -> tuple[int, int]:
     python = c = 0
 
@@ -93,7 +116,8 @@ def _counted(job: Job, count: int) -> tuple[int, int]:
             sys.setprofile(None)
             gc.enable()
 
-    asyncio.run(job(count, profiled()))
+    with asyncio.Runner(loop_factory=_TimelessLoop) as runner:
+        runner.run(job(count, profiled()))
     return python, c
 
 
