@@ -23,7 +23,7 @@ from tests.services.rabbit import Rabbit
 
 __all__ = ["HANDS", "Raw", "connected", "member", "new_name", "outgoing", "raw", "send", "source_of", "version_of"]
 
-PATIENCE = 20.0
+PATIENCE = 60.0
 HANDS = 1000
 
 

@@ -134,7 +134,7 @@ class Tap:
         self.calls += 1
         self._event.set()
 
-    async def until(self, count: int, deadline: float = 15.0) -> list[RawDelivery]:
+    async def until(self, count: int, deadline: float = 60.0) -> list[RawDelivery]:
         """All that came, when it is at least so many."""
         async with asyncio.timeout(deadline):
             while len(self.got) < count:

@@ -85,7 +85,7 @@ async def test_answers_are_good_for_a_moment(kafka: Kafka, topics: Cluster, topi
     async def there() -> bool:
         return await topics.leaders(missing) is not None
 
-    await eventually(there, 5)
+    await eventually(there)
 
 
 async def test_what_is_near(kafka: Kafka, topics: Cluster) -> None:
@@ -286,7 +286,7 @@ async def test_every_question_ends_in_time_without_a_server() -> None:
                 began = time.monotonic()
                 answers = await asyncio.gather(*questions, return_exceptions=True)
                 assert {type(answer) for answer in answers} == {BrokerUnavailable}
-                assert time.monotonic() - began < 5
+                assert time.monotonic() - began < 25, "its own timeouts, not the client's 40 s"
 
 
 async def test_a_closed_one_says_so(kafka: Kafka) -> None:

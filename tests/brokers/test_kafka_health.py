@@ -56,10 +56,10 @@ class Running:
     def coordinator(self) -> Any:
         return self.source.group.consumer._coordinator
 
-    async def unhealthy(self, what: str, deadline: float = 15.0) -> None:
+    async def unhealthy(self, what: str, deadline: float = 60.0) -> None:
         await eventually(lambda: not self.health.ok and what in self.health.detail, deadline, f"not told: {what!r}")
 
-    async def healthy(self, what: str = "", deadline: float = 15.0) -> None:
+    async def healthy(self, what: str = "", deadline: float = 60.0) -> None:
         await eventually(lambda: self.health.ok and what in self.health.detail, deadline, f"not healthy: {what!r}")
 
     async def handled(self, count: int) -> None:

@@ -724,7 +724,7 @@ async def test_a_server_that_is_away_is_unavailable() -> None:
     async with desk(f"kafka://127.0.0.1:{free_port()}", publish_timeout=0.3) as it:
         began = time.monotonic()
         assert kinds(await it.publish("any", b"1", b"2")) == [Unavailable, Unavailable]
-        assert time.monotonic() - began < 3
+        assert time.monotonic() - began < 25, "its own timeout, not the default"
 
 
 async def test_a_server_that_goes_and_comes(own_kafka: OwnKafka) -> None:

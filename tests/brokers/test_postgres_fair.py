@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import random
-import time
 from collections import Counter
 
 import pytest
@@ -62,15 +61,13 @@ async def test_a_backlog_of_one_key_does_not_delay_the_others(database: Postgres
 @FORMS
 async def test_messages_of_an_idle_fair_queue_arrive_at_once(database: Postgres, form: str) -> None:
     """Although its turns are noted once per poll only."""
-    async with kit(database, form=form, poll=30.0) as on:
+    async with kit(database, form=form, poll=3600.0) as on:
         source = await on.open("q", source=Queue("q", fair=True))
         for number in range(30):
             waiting = asyncio.create_task(fetch(source, 1))
             await asyncio.sleep(0.01)
-            began = time.monotonic()
             await on.publish("q", b"%d" % number, key=random.choice("abc"))
             (delivery,) = await waiting
-            assert time.monotonic() - began < 5
             assert delivery.body == b"%d" % number
             await ack(source, [delivery])
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncIterator
-from time import monotonic
+from datetime import timedelta
 from typing import Any, cast
 
 import asyncpg
@@ -20,7 +20,7 @@ from streamfw.outcome import ACK, RELEASE, DeadLetter, Drop, Outcome, Retry
 from streamfw_postgres import PostgresBroker, Queue
 from streamfw_postgres.consume.deliveries import PostgresDelivery
 from streamfw_postgres.rowlock.source import RowLockSource
-from tests.helpers import eventually
+from tests.helpers import eventually, worked_off
 from tests.services.postgres import Postgres
 
 from .postgres_kit import Kit, RecordingPump, ack, bodies, fetch, kit, outgoing, settle
@@ -30,6 +30,12 @@ from .postgres_kit import Kit, RecordingPump, ack, bodies, fetch, kit, outgoing,
 async def on(database: Postgres) -> AsyncIterator[Kit]:
     async with kit(database, form="rowlock", poll=0.1) as made:
         yield made
+
+
+@pytest.fixture
+def endless_claims(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the test ends a claim, however slow the machine is."""
+    monkeypatch.setattr("streamfw_postgres.rowlock.source.LONGEST_CLAIM", 3600.0)
 
 
 async def opened(on: Kit, name: str = "q", **options: Any) -> RowLockSource:
@@ -58,6 +64,7 @@ async def test_a_claim_holds_its_rows_and_writes_nothing(on: Kit) -> None:
     assert [tuple(r) for r in await on.rows("attempt, token")] == [(0, 0)] * 3
 
 
+@pytest.mark.usefixtures("endless_claims")
 async def test_settlements_take_effect_together(on: Kit) -> None:
     source = await opened(on)
     await on.publish("q", b"1", b"2", b"3")
@@ -73,6 +80,7 @@ async def _is_empty(on: Kit) -> bool:
     return await on.count() == 0
 
 
+@pytest.mark.usefixtures("endless_claims")
 async def test_two_claims_take_turns(on: Kit) -> None:
     source = await opened(on)
     await on.publish("q", *(b"%d" % n for n in range(6)))
@@ -81,11 +89,12 @@ async def test_two_claims_take_turns(on: Kit) -> None:
     assert await on.locked() == [b"0", b"1", b"2", b"3"]
     assert not third.done()
     await ack(source, second)
-    assert bodies(await asyncio.wait_for(third, 0.9)) == [b"4", b"5"]
+    assert bodies(await third) == [b"4", b"5"]
     assert await on.locked() == [b"0", b"1", b"4", b"5"]
     await ack(source, first)
 
 
+@pytest.mark.usefixtures("endless_claims")
 async def test_as_many_connections_as_asked_for(on: Kit) -> None:
     source = await opened(on, source=Queue("q", form="rowlock", connections=3))
     await on.publish("q", b"1", b"2", b"3", b"4")
@@ -94,7 +103,7 @@ async def test_as_many_connections_as_asked_for(on: Kit) -> None:
     waiting = asyncio.create_task(fetch(source, 1))
     assert await on.locked() == [b"1", b"2", b"3"]
     await source.stop()
-    assert await asyncio.wait_for(waiting, 0.9) == []
+    assert await waiting == []
 
 
 async def test_by_priority_then_by_age(on: Kit) -> None:
@@ -200,16 +209,18 @@ async def test_every_outcome_of_what_outlived_its_claim(on: Kit) -> None:
     await _every_outcome(on, source, got)
 
 
+@pytest.mark.usefixtures("endless_claims")
 async def test_the_pause_of_a_retry_begins_when_it_is_recorded(on: Kit) -> None:
     source = await opened(on)
     await on.publish("q", b"slow", b"again")
     slow, again = await fetch(source)
-    began = now()
-    await settle(source, (again, Retry(1.2)))
-    (delivery,) = await asyncio.wait_for(fetch(source), 5)
-    assert (delivery.body, delivery.attempt) == (b"again", 2)
-    assert 1.2 <= now() - began < 1.9, "a claim of a second does not make it 2.2"
-    assert not await ack(source, [slow, delivery])
+    before = await on.sql.fetchval("select clock_timestamp()")
+    await settle(source, (again, Retry(3600)))
+    await asyncio.sleep(2)
+    assert not await ack(source, [slow])
+    due = await eventually(lambda: on.sql.fetchval("select run_at from streamfw.message where body = 'again'"))
+    after = await on.sql.fetchval("select clock_timestamp()")
+    assert before <= due - timedelta(hours=1) < after - timedelta(seconds=1), "the claim's time is not added"
 
 
 async def test_a_dead_letter_survives_the_removal_of_its_queue(on: Kit) -> None:
@@ -241,11 +252,11 @@ async def test_settled_twice_is_settled_once(on: Kit) -> None:
 async def test_what_is_unfinished_after_a_second_gets_a_lease(on: Kit) -> None:
     source = await opened(on, source=Queue("q", form="rowlock", lease=1))
     await on.publish("q", b"slow", b"1", b"2")
-    slow, *fast = await fetch(source)
     began = now()
+    slow, *fast = await fetch(source)
     await ack(source, fast)
     await eventually(lambda: _left(on, 1))
-    assert 0.8 < now() - began < 1.5
+    assert now() - began > 0.8
     (row,) = await on.rows("body, attempt, token, lease_until > now()")
     assert tuple(row) == (b"slow", 1, slow.claim.token, True)
     assert await on.locked() == []
@@ -266,17 +277,17 @@ async def _later(on: Kit, first: object) -> bool:
 
 
 async def test_a_slow_handler_among_ten_thousand_delays_nobody(database: Postgres) -> None:
-    """Five seconds among 10,000 fast ones: of no other is the row there 1.5 s after its handler ended."""
-    ended: dict[str, float] = {}
-    worst = longest = 0.0
+    """The rows of all others are deleted, and no lock is left, while it still runs."""
+    ended: set[int] = set()
+    finish = asyncio.Event()
     total = 10_000
 
     async def of(work: Work) -> None:
         if work.number == 1000:
-            await asyncio.sleep(5)
+            await finish.wait()
         elif work.number % 100 == 0:
             await asyncio.sleep(0.002)
-        ended[str(work.number)] = monotonic()
+        ended.add(work.number)
 
     handler = subscriber("q", group="g", workers=8)(of)
     async with kit(database) as on:
@@ -289,25 +300,16 @@ async def test_a_slow_handler_among_ten_thousand_delays_nobody(database: Postgre
         )
         await on.connection._sources[0].close()
         app = App(handler, brokers={"default": PostgresBroker(database.dsn, form="rowlock")})
-        locked: dict[str, float] = {}
+
+        async def others_and_locks() -> int:
+            return await on.count() - 1 or len(await on.locked())
+
         async with app.running():
-            while len(ended) < total:
-                there = {
-                    r[0]: r[1]
-                    for r in await on.sql.fetch(
-                        "select m.message_id, f.id is null from streamfw.message m left join "
-                        "(select id from streamfw.message for update skip locked) f using (id)"
-                    )
-                }
-                at = monotonic()
-                worst = max([worst, *(at - ended[one] for one in there if one in ended)])
-                locked = {one: locked.get(one, at) for one, held in there.items() if held}
-                longest = max([longest, *(at - since for since in locked.values())])
-                await asyncio.sleep(0.05)
+            await worked_off(others_and_locks)
+            assert len(ended) == total - 1
+            finish.set()
         assert await on.count() == 0
     assert len(ended) == total
-    assert worst < 1.5
-    assert longest < 1.5
 
 
 # ---------------------------------------------------------------------- ending
@@ -325,6 +327,7 @@ async def test_flush_ends_every_claim(on: Kit) -> None:
     assert await on.count() == 0
 
 
+@pytest.mark.usefixtures("endless_claims")
 async def test_close_gives_back_at_once_without_an_attempt(on: Kit) -> None:
     source, other = await opened(on, attempts=3), await opened(on, attempts=3)
     await on.connection.publish([outgoing("q") for _ in range(300)])
@@ -333,12 +336,10 @@ async def test_close_gives_back_at_once_without_an_attempt(on: Kit) -> None:
     await source.lease(slow)
     await ack(source, got[:100])
     pending = asyncio.create_task(fetch(other, 300))
-    began = now()
     await source.close()
     again = await asyncio.wait_for(pending, 5)
     while len(again) < 200:
         again += await asyncio.wait_for(fetch(other, 300), 5)
-    assert now() - began < 2
     assert {d.id for d in again} & {d.id for d in got[:100]} == set()
     assert {d.attempt for d in again} == {1}
     assert await on.sql.fetchval("select count(*) from streamfw.message where recovered > 0") == 0

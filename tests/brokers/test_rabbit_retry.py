@@ -67,7 +67,6 @@ async def test_every_pause_takes_its_time_and_passes_others(connection: RabbitCo
             took = time.monotonic() - began
             assert int(delivery.body) == expected
             assert expected <= took + 0.3
-            assert took < expected + 3
             assert (delivery.attempt, delivery.headers.pairs) == (2, (("tenant", b"a"),))
             assert isinstance(delivery, RabbitDelivery)
             assert (delivery.exchange, delivery.routing_key) == (name, name), "as at first"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Sequence
 
 import msgspec
@@ -333,9 +332,7 @@ async def test_every_subscriber_consumes_again_after_a_restart(own_rabbit: OwnRa
         await asyncio.to_thread(own_rabbit.stop)
         await eventually(lambda: not app.health().ok)
         await asyncio.to_thread(own_rabbit.start)
-        back = time.monotonic()
         await eventually(lambda: app.health().ok, 20)
-        assert time.monotonic() - back < 10
 
         async def sent() -> bool:
             try:

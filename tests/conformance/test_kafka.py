@@ -23,9 +23,9 @@ QUICK: dict[str, Any] = {
 
 
 class TestKafka(BrokerConformance):
-    grace = 5.0
+    grace = 15.0
     quiet = 0.5
-    patience = 20.0
+    patience = 60.0
 
     @pytest.fixture
     def broker(self, kafka: Kafka) -> Broker:

@@ -17,7 +17,8 @@ CUT = "select pg_terminate_backend(pid) from pg_stat_activity where datname = cu
 
 
 class OnPostgres(BrokerConformance):
-    grace = 5.0
+    grace = 15.0
+    patience = 25.0  # less than a lease
     quiet = 0.5
     form: Form = "lease"
 

@@ -14,9 +14,9 @@ from tests.services.rabbit import Rabbit
 
 
 class OnRabbit(BrokerConformance):
-    grace = 5.0
+    grace = 15.0
     quiet = 0.5
-    patience = 20.0
+    patience = 60.0
     transport: Literal["aiormq", "fast"]
 
     @pytest.fixture

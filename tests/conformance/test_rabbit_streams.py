@@ -49,9 +49,9 @@ class StreamBroker(RabbitBroker):
 
 
 class TestStreams(DeliveryConformance, SettlementConformance, OrderConformance, LifecycleConformance):
-    grace = 5.0
+    grace = 15.0
     quiet = 0.15
-    patience = 20.0
+    patience = 60.0
 
     @pytest.fixture
     def broker(self, rabbit: Rabbit) -> Broker:

@@ -284,7 +284,7 @@ class Rig:
         self.failures: list[BaseException] = []
         self.drained = False
 
-    async def all_ended(self, count: int, deadline: float = 15.0) -> None:
+    async def all_ended(self, count: int, deadline: float = 60.0) -> None:
         """Until `count` messages have ended, and the pump knows it."""
         source, pump = self.source, self.pump
         await eventually(

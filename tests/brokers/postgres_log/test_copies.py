@@ -12,7 +12,7 @@ import pytest
 from streamfw import subscriber
 from streamfw_postgres import Change, Wal
 from streamfw_postgres.wal.copying import _unseen
-from tests.helpers import eventually
+from tests.helpers import eventually, worked_off
 from tests.services.postgres import Postgres
 
 from .kit import Order, app_of
@@ -45,15 +45,13 @@ async def test_rows_that_exist_come_before_their_changes(
             await sql.execute("insert into orders values ($1, 'added')", 20_000 + turn)
             await asyncio.sleep(0.01)
 
-        async def same() -> bool:
-            return copy == dict(map(tuple, await sql.fetch("select id, item from orders")))
-
-        await eventually(same, 30)
+        table = dict(map(tuple, await sql.fetch("select id, item from orders")))
+        await worked_off(lambda: len(copy.items() ^ table.items()))
         assert operations["snapshot"] > 5000
         before = operations["snapshot"]
     async with app_of(server, handle).running():  # it is copied once
         await sql.execute("insert into orders values (0, 'last')")
-        await eventually(same)
+        await eventually(lambda: copy == {**table, 0: "last"})
     assert operations["snapshot"] == before
 
 
@@ -76,7 +74,7 @@ async def test_a_copy_goes_on_while_there_are_always_changes(server: Postgres, s
     async with app_of(server, handle).running():
         writing = asyncio.create_task(write())
         try:
-            await eventually(lambda: copied >= 2900, 30)
+            await worked_off(lambda: 2900 - copied)
         finally:
             going = False
             await writing
