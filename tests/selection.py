@@ -20,7 +20,7 @@ SOAK = _patterns(
     "conformance/test_postgres.py::TestPostgres15",
     "brokers/postgres_log/test_copies.py*database15",
     "brokers/postgres_log/test_shards.py*database15",
-    "brokers/postgres_log/test_changes.py::test_a*database15",
+    "brokers/postgres_log/test_changes.py::test_a_process*database15",
     "brokers/postgres_log/test_changes.py::test_nobody*database15",
     "conformance/test_postgres.py::TestRowLocks18",
     "conformance/test_memory.py::TestNamedMemoryBroker",

@@ -84,5 +84,5 @@ async def test_what_another_program_has_written_becomes_a_dead_letter(
         await app.publish("placed", 1)
         await eventually(lambda: received == [1])
         async with PostgresBroker(server.dsn).connect() as connection:
-            (letter,) = await (await connection.dead_letters("outbox.default.dead")).list()
+            (letter,) = await eventually((await connection.dead_letters("outbox.default.dead")).list)
         assert letter.body == b"something else"
