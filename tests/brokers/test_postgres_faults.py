@@ -59,7 +59,10 @@ async def test_each_connection_heals_after_it_was_ended(database: Postgres, role
             "listener": on.connection._listener._role.pid,
         }.get(role)
         if pid is None:
-            pid = await on.sql.fetchval("select pid from pg_stat_activity where application_name = 'streamfw handler'")
+            pid = await on.sql.fetchval(
+                "select pid from pg_stat_activity "
+                "where application_name = 'streamfw handler' and datname = current_database()"
+            )
         assert await on.sql.fetchval("select pg_terminate_backend($1, 5000)", pid)
         assert await _again(source, lambda: ack(source, got)) == ()
         await eventually(lambda: _published(on))
