@@ -14,7 +14,7 @@ BAD = "bad"  # the key that always fails
 
 
 class Item(msgspec.Struct, frozen=True):
-    """A payload. `act` tells the handler to wait ("hold"), or how to end its first transaction."""
+    """A payload. `act`: its handler waits ("hold"), a copy may follow at once ("twice"), or a value of `commits`."""
 
     key: str
     number: int
@@ -31,7 +31,7 @@ class Entry(msgspec.Struct, omit_defaults=True, repr_omit_defaults=True):
     - of publishers: publishing, committing, committed, undone, kept (a unique message was waiting)
     - of handlers: begin, handled, failed and end, which share a `call`; acted, misnamed
     - of the scenario: released, paused, drained, killed, away, back, recovered, give up, finished
-    - of mishaps: stalled (the event loop), stuck, crashed, traceback
+    - of mishaps: stuck, crashed, traceback
     - observations: effect, dead, health, log, rows
     """
 
@@ -87,7 +87,7 @@ class LogToLedger(logging.Handler):
 
     def emit(self, record):
         if ledger := CURRENT.get():
-            ledger.note("log", text=self.format(record))
+            ledger.note("log", text=self.format(record), count=record.levelno)
 
     def install(self):
         logging.getLogger().addHandler(self)

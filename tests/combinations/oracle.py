@@ -3,6 +3,7 @@
 No rule has an upper bound on time. Each exception names the page that states its cause.
 """
 
+import logging
 import re
 from collections import Counter
 from itertools import combinations
@@ -15,6 +16,8 @@ KEPT_TABLES = {
     r".*migration.*": "the versions of the schema",
     r"consumer": "groups stay until they are removed",
     r"inbox.*": "marks stay for their keep=",
+    r"rate": "starts stay for the window of their limit",
+    r"relay": "an outbox remembers its relays, for apps that only store",
     r"history.*": "outcomes stay for their history=",
 }
 
@@ -94,6 +97,11 @@ def _exactly_once(case):
     return case.transaction == "own" and case.source != "wal" and case.outbox == "none" and case.inbox == "none"
 
 
+def _troubled(ledger, since):
+    """A short lease also ends on a busy machine. The app warns of that."""
+    return any(line.count >= logging.WARNING and line.place > since.place for line in ledger.of("log"))
+
+
 def cause_of_repeat(case, ledger, item, earlier):
     """Return the documented reason why `item` may run again after the entry `earlier`, or None."""
     crash = ledger.of("killed") + ledger.of("recovered")
@@ -101,13 +109,17 @@ def cause_of_repeat(case, ledger, item, earlier):
     if any(one.replica == earlier.replica for one in ledger.of("killed")):
         return "its process was killed"
     before = crash and ledger.by_item("publishing").get(item, crash)[0].place < crash[0].place
-    if case.event == "outage" and (before or not crash or ledger.of("stalled")):
+    if case.event == "outage" and (before or not crash or _troubled(ledger, crash[0])):
         return "its lease ended"
     if case.inbox == "none":
         if before and (case.relayed or case.publisher == "handler"):
             return "its sender was killed"
         if _resent(case):
             return "tracked and sent again"
+    if case.inbox == "done" and len(ledger.by_item("publishing").get(item, ())) > 1:  # inbox.md, "Modes"
+        replicas = [one.replica for one in ledger.by_item("handled", earlier.group)[item]]
+        if item.act == "twice" and len(set(replicas)) == len(replicas):
+            return "copies in two processes at once"
     return None
 
 

@@ -65,13 +65,6 @@ class Scenario:
             self.ledger.note("stuck", text=f"waiting for {what}")
             raise _Abandoned
 
-    async def _note_stalls(self):
-        while True:
-            before = time.monotonic()
-            await asyncio.sleep(_TICK)
-            if time.monotonic() - before > SHORT / 4:  # a renewal takes several turns of the loop, in half a lease
-                self.ledger.note("stalled")
-
     # -- observing
 
     async def _health(self):
@@ -153,8 +146,6 @@ class Scenario:
         for broker, database in self.site.direct.items():
             self._sql[broker] = await database.connect()
             self._stack.push_async_callback(self._sql[broker].close)
-        if case.event == "outage":
-            self._stack.callback(asyncio.create_task(self._note_stalls()).cancel)
         if case.event == "kill":
             self.first = await self._adopt(await asyncio.to_thread(Victim, case, self.site))
         else:
@@ -182,9 +173,10 @@ class Scenario:
     async def _traffic(self):
         case, began = self.case, time.monotonic()
         copies = case.inbox != "none" and case.publisher in ("plain", "delayed", "handler")
-        first = await self._wave()
+        first = await self._wave(["a"], "twice")
         if copies:
             await self.publisher.publish(first[0])
+        first += await self._wave(["b", "c"])
         await self._until("the first messages", self._done)
         if case.event == "failing":
             await self._wave([BAD])
