@@ -19,7 +19,8 @@ __all__ = ["emit"]
 # $1 prefix, $2 contents, $3 slot. Writes nothing without the slot, because nobody could read it later.
 _EMIT: Final = """
 select count(pg_logical_emit_message(true, $1, content)) from unnest($2::bytea[]) content
-where $3::text is null or exists (select from pg_replication_slots where slot_name = $3)"""
+where $3::text is null
+  or exists (select from pg_replication_slots where slot_name = $3 and database = current_database())"""
 
 
 async def emit(
@@ -38,7 +39,10 @@ async def emit(
         contents = [packed(messages[place]) for place in places]
         known = slot if settings.log_host is None else None  # a standby has its own slots
         if not await fetch(_EMIT, (name, contents, known)):
-            why = f"replication slot {slot!r} is missing: run `streamfw postgres wal --app MODULE:APP` of the relay"
+            why = (
+                f"replication slot {slot!r} is missing in this database: run `streamfw postgres wal --app MODULE:APP` "
+                "of the relay. If another database has a slot of this name, choose another Outbox(group=)"
+            )
             for place in places:
                 answers[place] = Unroutable(why, name=name, message_id=messages[place].message_id)
     return answers

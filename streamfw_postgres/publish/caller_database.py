@@ -1,0 +1,71 @@
+"""Makes sure that ``using=`` writes into the database of its broker.
+
+Equal addresses need no statement. Different ones may still lead to one database, by a pooler or another host name. Then
+both sides are asked who they are, once per process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+from streamfw.brokerkit.addresses import same_broker
+from streamfw.brokerkit.cancellation import to_its_end
+from streamfw.errors import BrokerError
+from streamfw_postgres.addresses import address_of_dsn, database_address
+from streamfw_postgres.sessions.database import Database
+from streamfw_postgres.sessions.dedicated import DedicatedConnection
+
+from .drivers import Candidate
+from .storing import Fetch
+
+if TYPE_CHECKING:
+    from streamfw_postgres.settings import Settings
+
+__all__ = ["in_database"]
+
+_IDENTITY: Final = "select current_database() || ' ' || extract(epoch from pg_postmaster_start_time())"
+_accepted: set[tuple[str, bool, object]] = set()  # a broker's URL, `strict`, and a caller's place or identity
+
+
+async def in_database(candidates: Sequence[Candidate], settings: Settings, strict: bool) -> Fetch:
+    """Return the connection to the broker's database, or raise `ValueError`. If the broker cannot be asked, an only
+    candidate is trusted, unless `strict`."""
+    for fetch, place in candidates:
+        if (settings.dsn, strict, place) in _accepted:
+            return fetch
+    address = address_of_dsn(settings.dsn)
+    for fetch, place in candidates:
+        if place is not None and same_broker(address, database_address([place[:2]], place[2])):
+            _accepted.add((settings.dsn, strict, place))
+            return fetch
+    names = []
+    for fetch, place in candidates:
+        identity = await fetch(_IDENTITY, ())
+        key = (settings.dsn, strict, place or identity)
+        if key in _accepted or await _has(settings, identity, strict or len(candidates) > 1):
+            _accepted.add(key)
+            return fetch
+        names.append(repr(identity.rpartition(" ")[0]) if place is None else database_address([place[:2]], place[2]))
+    raise ValueError(
+        f"using=: this transaction is in the database {', '.join(names)}, but the message belongs in {address}: name "
+        "the transaction's broker with broker=, or send it on from there with App(outbox=)"
+    )
+
+
+async def _has(settings: Settings, identity: str, strict: bool) -> bool:
+    database = Database(settings.dsn, settings.connect_timeout)
+    role = DedicatedConnection("comparing databases", database.connect, settings.command_timeout)
+    try:
+        await database.start()
+        return bool(await role.value(_IDENTITY) == identity)
+    except BrokerError as error:
+        if not strict:
+            return True
+        raise ValueError(
+            f"using=: this connection has another address than {address_of_dsn(settings.dsn)}, which cannot be asked "
+            f"whether it is the same database ({error}): give both one address, or use App(outbox=)"
+        ) from error
+    finally:
+        await to_its_end(role.close())
+        await to_its_end(database.stop())
