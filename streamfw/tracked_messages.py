@@ -3,11 +3,23 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import Final, Protocol
 
 from .message import Message, Outgoing
 
-__all__ = ["TrackedMessages"]
+__all__ = ["TRACKED", "TrackedMessages"]
+
+TRACKED: Final = "streamfw-tracked"
+"""The header of a tracked message. Its value, the receipt, tells apart messages with one id to different places."""
+
+
+class StoreTransaction(Protocol):
+    """The part of a `UnitOfWork` that stores use."""
+
+    async def execute(self, sql: str, values: Sequence[object]) -> None: ...
+
+    def at_commit(self, effect: Callable[[], None]) -> None: ...
 
 
 class TrackedMessages(ABC):
@@ -20,7 +32,19 @@ class TrackedMessages(ABC):
 
     @abstractmethod
     async def add(self, broker: str, messages: Sequence[Outgoing], again: float) -> None:
-        """Store messages to `broker`. They are due in `again` seconds. A known message id is left as it is."""
+        """Store messages to `broker`. They are due in `again` seconds. A known id and receipt is left as it is."""
+
+    async def add_in(self, unit: StoreTransaction, broker: str, messages: Sequence[Outgoing], again: float) -> None:
+        """Like `add`, in a transaction of this store. The default stores them at once."""
+        await self.add(broker, messages, again)
+
+    async def acknowledge(self, receipts: Sequence[tuple[str, str]]) -> None:
+        """Remove messages by their id and receipt. The default knows only ids."""
+        await self.end([identity for identity, _ in receipts])
+
+    async def overdue(self) -> Sequence[tuple[str, float]]:
+        """Return each `broker` with due messages, and the seconds since the first one became due."""
+        return ()
 
     @abstractmethod
     async def end(self, ids: Sequence[str]) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import msgspec
 
 from streamfw.message import Message, Outgoing
-from streamfw.tracked_messages import TrackedMessages
+from streamfw.tracked_messages import TRACKED, StoreTransaction, TrackedMessages
 
 from .store import Store
 
@@ -33,13 +33,28 @@ class MemoryTrackedMessages(TrackedMessages):
         self._rows: dict[str, TrackedRow] = store.tracked
 
     async def add(self, broker: str, messages: Sequence[Outgoing], again: float) -> None:
+        self._add(broker, messages, again)
+
+    async def add_in(self, unit: StoreTransaction, broker: str, messages: Sequence[Outgoing], again: float) -> None:
+        unit.at_commit(lambda: self._add(broker, messages, again))
+
+    def _add(self, broker: str, messages: Sequence[Outgoing], again: float) -> None:
         now = self._clock()
         for one in messages:
-            self._rows.setdefault(one.message_id, TrackedRow(broker, one, now, now + again))
+            key = f"{one.headers.get(TRACKED, '1')} {one.message_id}"
+            self._rows.setdefault(key, TrackedRow(broker, one, now, now + again))
 
     async def end(self, ids: Sequence[str]) -> None:
-        for one in ids:
-            self._rows.pop(one, None)
+        for key in [key for key, row in self._rows.items() if row.message.message_id in ids]:
+            del self._rows[key]
+
+    async def acknowledge(self, receipts: Sequence[tuple[str, str]]) -> None:
+        for identity, receipt in receipts:
+            self._rows.pop(f"{receipt} {identity}", None)
+
+    async def overdue(self) -> Sequence[tuple[str, float]]:
+        now = self._clock()
+        return list(dict(sorted((row.broker, now - row.due) for row in self._rows.values() if row.due <= now)).items())
 
     async def due(self, broker: str, again: float, limit: int) -> Sequence[Message]:
         now = self._clock()

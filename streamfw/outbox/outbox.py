@@ -7,27 +7,28 @@ Theory of operation
 
         handler, in a transaction --publish--> outbox.events (Postgres) --relay--> events (Kafka)
 
-    The relay is an ordinary subscriber of that queue, in order by key. It publishes each batch to the broker, and ends
-    the rows that the broker has accepted. If it dies in between, they are published again, with the same message id.
+    See `relay` for the second step, and `ownership` for several apps on one store.
 """
 
 from __future__ import annotations
 
-import logging
+import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final
+from functools import lru_cache
+from typing import Final
 
 import msgspec
 
-from streamfw.broker import Broker, Connection, UnitOfWork
-from streamfw.declaration import Batch, Declaration, declare
+from streamfw.broker import Connection, UnitOfWork
 from streamfw.errors import PublishError, Rejected, Unsupported
 from streamfw.message import TOMBSTONE, Headers, Message, Outgoing
-from streamfw.outcome import Backoff, DeadLetter, Outcome, Retry
+from streamfw.outcome import Backoff, Outcome
 
-__all__ = ["Outbox", "OutboxUnit", "relay_of", "restored", "row_of"]
+from .ownership import Origin
 
-logger = logging.getLogger("streamfw")
+__all__ = ["Outbox", "OutboxUnit", "origin_of", "queue_of", "restored", "row_of"]
+
+_PROMPT: Final = 0.25  # seconds of waiting that leave a delay as it was given
 _NAME: Final = "streamfw-outbox-name"
 _MORE: Final = "streamfw-outbox-options"
 Forward = Callable[..., Awaitable[Sequence[PublishError | None]]]
@@ -39,13 +40,14 @@ class Outbox(msgspec.Struct, frozen=True):
     - `store`: the broker that stores the messages. It is the one whose transactions the handlers use.
     - `always`: also store what is published outside of a transaction. Then a publish returns as soon as the store has
       it, even if the broker is away.
-    - `relay`: whether this app also sends them on. With several apps on one store, one of them is enough.
+    - `relay`: whether this app also sends them on. Of several apps with the same broker, one is enough.
     - `batch`: how many messages the relay publishes together.
     - `backoff`: the pauses while a broker does not accept messages.
     - `emit`: write messages into the write-ahead log of Postgres instead of a table. That costs the server less, and
       leaves nothing to vacuum. But these messages cannot be listed, and the server keeps its log until they are sent.
     - `group`: the name of the relay as a subscriber. With `emit`, it is a part of the replication slot's name, which
       must be unique on the server.
+    - `aliases`: other URLs of this app's brokers, and names of other apps. The relay also sends their messages.
     """
 
     store: str = "default"
@@ -55,18 +57,32 @@ class Outbox(msgspec.Struct, frozen=True):
     backoff: Backoff = Backoff(first=0.1, max=30.0)
     emit: bool = False
     group: str = "relay"
+    aliases: Sequence[str] = ()
 
 
-class _Options(msgspec.Struct, omit_defaults=True):
-    """What a row's message had beside its body, key and headers."""
+class _Options(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a row's message had beside its body, key and headers. `at`: when a delayed one was published. Earlier
+    releases ignore fields that they do not know."""
 
     delay: float = 0.0
     priority: int = 0
     tombstone: bool = False
     kept: bool = True
+    at: float = 0.0
+    origin: Origin | None = None
 
 
-_PLAIN: Final = _Options()
+@lru_cache(maxsize=256)
+def _options(header: bytes | None) -> _Options:
+    return _Options() if header is None else msgspec.json.decode(header, type=_Options)
+
+
+def origin_of(row: Message) -> Origin | None:
+    """Return the origin of a row. None for a row of an earlier release, and for a malformed one."""
+    try:
+        return _options(row.headers.raw(_MORE)).origin
+    except msgspec.DecodeError:
+        return None
 
 
 def queue_of(broker: str) -> str:
@@ -74,16 +90,15 @@ def queue_of(broker: str) -> str:
     return f"outbox.{broker}"
 
 
-def row_of(message: Outgoing, broker: str) -> Outgoing:
+def row_of(message: Outgoing, broker: str, origin: Origin | None = None) -> Outgoing:
     """Return the message for the store. Raises `Rejected` for a unique one, whose answer only the broker knows."""
     if message.unique is not None:
         why = "a unique message cannot go through the outbox: publish it outside of the transaction"
         raise Rejected(why, name=message.name, message_id=message.message_id)
     tombstone = message.body is TOMBSTONE
-    options = _Options(message.delay, message.priority, tombstone, message.kept)
-    pairs = (*message.headers.pairs, (_NAME, message.name.encode("utf-8", "surrogateescape")))
-    if options != _PLAIN:
-        pairs = (*pairs, (_MORE, msgspec.json.encode(options)))
+    at = time.time() if message.delay else 0.0
+    options = msgspec.json.encode(_Options(message.delay, message.priority, tombstone, message.kept, at, origin))
+    pairs = (*message.headers.pairs, (_NAME, message.name.encode("utf-8", "surrogateescape")), (_MORE, options))
     return Outgoing(
         name=queue_of(broker),
         body=b"" if tombstone else message.body,
@@ -94,8 +109,8 @@ def row_of(message: Outgoing, broker: str) -> Outgoing:
     )
 
 
-def restored(row: Message) -> Outgoing:
-    """Return the message of a row. Raises `ValueError` if it is none."""
+def restored(row: Message | Outgoing) -> Outgoing:
+    """Return the message of a row, with the rest of its delay. Raises `ValueError` if it is none."""
     name = more = None
     pairs: list[tuple[str, bytes | None]] = []
     for pair in row.headers.pairs:
@@ -107,14 +122,18 @@ def restored(row: Message) -> Outgoing:
             pairs.append(pair)
     if not name:
         raise ValueError(f"header {_NAME} is missing, so nobody knows where this message belongs")
-    options = _Options() if more is None else msgspec.json.decode(more, type=_Options)
+    options = _options(more)
+    if delay := options.delay:
+        at = options.at or (row.timestamp if isinstance(row, Message) else 0.0)
+        if at and (waited := time.time() - at) > _PROMPT:
+            delay = max(0.0, delay - waited)
     return Outgoing(
         name=name.decode(),
         body=TOMBSTONE if options.tombstone else row.body,
         message_id=row.message_id,
         key=row.key,
         headers=Headers.of(tuple(pairs)),
-        delay=options.delay,
+        delay=delay,
         priority=options.priority,
         kept=options.kept,
     )
@@ -125,12 +144,14 @@ class OutboxUnit(UnitOfWork):
 
     publishes = True
 
-    def __init__(self, outbox: Outbox, store: UnitOfWork | Connection, broker: str) -> None:
-        self._outbox, self._store, self._broker = outbox, store, broker
+    def __init__(
+        self, outbox: Outbox, store: UnitOfWork | Connection, broker: str, origin: Origin | None = None
+    ) -> None:
+        self._outbox, self._store, self._broker, self._origin = outbox, store, broker, origin
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `UnitOfWork.publish`."""
-        rows = [row_of(message, self._broker) for message in messages]
+        rows = [row_of(message, self._broker, self._origin) for message in messages]
         if self._outbox.emit:
             return await self._store.emit(rows, self._outbox.group)
         return await self._store.publish(rows)
@@ -138,44 +159,3 @@ class OutboxUnit(UnitOfWork):
     async def finish(self, outcome: Outcome) -> None:
         """Never called, because the transaction belongs to the handler or to the caller."""
         raise Unsupported("the owner of the transaction ends it")
-
-
-def relay_of(outbox: Outbox, store: Broker, broker: str, forward: Forward) -> Declaration:
-    """Return the subscriber of `store` that publishes the stored messages of `broker`."""
-
-    async def relay(rows: list[Message]) -> list[Outcome | None]:
-        outcomes: list[Outcome | None] = [None] * len(rows)
-        messages: list[Outgoing] = []
-        places: list[int] = []
-        for place, row in enumerate(rows):
-            try:
-                messages.append(restored(row))
-                places.append(place)
-            except (ValueError, msgspec.DecodeError) as error:
-                outcomes[place] = DeadLetter(f"no message of an outbox: {error}")
-        for place, answer in zip(places, await forward(messages, broker=broker, ordered=True), strict=True):
-            outcomes[place] = _outcome(answer)
-        return outcomes
-
-    relay.__name__ = relay.__qualname__ = f"relay_{broker}"
-    options: dict[str, Any] = {
-        "broker": outbox.store,
-        "group": outbox.group,
-        "ordered_by": "key",
-        "batch": Batch(outbox.batch),
-        "workers": 4,
-        "backoff": outbox.backoff,
-    }
-    queue = queue_of(broker)
-    return declare(relay, store.emitted_source(queue) if outbox.emit else store.ordered_source(queue), options)
-
-
-def _outcome(answer: PublishError | None) -> Outcome | None:
-    """A message that its broker can never take is put aside. Others are tried again, and hold those behind them. That
-    includes messages without a receiver, which may come with the next deployment."""
-    if answer is None:
-        return None
-    if isinstance(answer, Rejected):
-        return DeadLetter(f"{type(answer).__name__}: {answer}")
-    logger.warning("the outbox keeps a message, and those behind it with its key: %s", answer)
-    return Retry()

@@ -18,26 +18,35 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
+import msgspec
+
+from streamfw.broker import Health, UnitOfWork
 from streamfw.brokerkit.signal import Signal
+from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import Component, ComponentUse, RunningApp, UsingSubscriber
-from streamfw.errors import BrokerError, OutcomeUnknown, PublishError, Rejected, Unavailable
+from streamfw.errors import BrokerError, BrokerUnavailable, OutcomeUnknown, Rejected, Unavailable
 from streamfw.inbox.successes import noting_successes
 from streamfw.message import Message, MessageBatch, Outgoing
 from streamfw.middleware import Middleware, Next, NextPublish, PublishMiddleware
 from streamfw.outcome import Outcome
-from streamfw.tracked_messages import TrackedMessages
-from streamfw.unit_of_work import CURRENT_UNIT
+from streamfw.relay_registry import KnownRelay
+from streamfw.tracked_messages import TRACKED, TrackedMessages
+from streamfw.unit_of_work import CURRENT_UNIT, after_commit
 
 from .outbox import restored, row_of
+from .ownership import UNNAMED, Origin, alias_mistakes, digest, serves, spelt, target_of
+from .refusals import Refusals
 
 __all__ = ["Tracked"]
 
 logger = logging.getLogger("streamfw")
-TRACKED: Final = "streamfw-tracked"
 _GROUP: Final = 1000  # messages that are sent, or removed, together
 _MOST: Final = 10_000  # messages in memory for one broker; others are sent when they are due
+_STRAY: Final = 15.0  # seconds; a running app looks for its due messages more often
 _MOST_BYTES: Final = 64 * 1024 * 1024
 
 
@@ -45,12 +54,21 @@ def _size(message: Outgoing) -> int:
     return len(message.body) if isinstance(message.body, bytes) else 0
 
 
+def _receipt(message: Message | Outgoing) -> tuple[str, str]:
+    return message.message_id, message.headers.get(TRACKED, "1")
+
+
 class _Target:
     """One broker: what is to be sent to it, and who waits for that."""
 
     def __init__(self, broker: str) -> None:
         self.broker = broker
-        self.unsent: list[Outgoing] = []
+        self.sender = KnownRelay(UNNAMED, "")
+        self.stored_as = broker  # with the app and the address, once they are known
+        self.refusals = Refusals(f"sending tracked messages to broker {broker!r}")
+        self.strays = Trouble(logger, f"finding the sender of tracked messages to broker {broker!r}")
+        self.stranded = False
+        self.unsent: list[Outgoing] = []  # as rows, so that their delay runs
         self.bytes = 0
         self.arrived = Signal()
 
@@ -66,24 +84,44 @@ class Tracked(Component):
       than a message usually waits.
     - `in_memory`: also track if the store is in memory, as in a `TestApp`. Such a store loses the messages with the
       process, so by default it stores none, and messages are published as usual.
+    - `aliases`: other URLs of this app's brokers, and names of other apps. Their messages are published again too.
 
-    A publish returns when the message is stored. Messages that are published in a transaction are not tracked, because
-    they belong to the `Outbox`.
+    A publish returns when the message is stored. In a transaction of the store, it is stored with the commit or never.
+    A message that goes into a transaction of its own broker or of an `Outbox` is not tracked.
     """
 
     name = "tracked"
 
     def __init__(
-        self, store: str = "default", names: Collection[str] = (), *, again: float = 60.0, in_memory: bool = False
+        self,
+        store: str = "default",
+        names: Collection[str] = (),
+        *,
+        again: float = 60.0,
+        in_memory: bool = False,
+        aliases: Sequence[str] = (),
     ) -> None:
         self._store, self._names, self._again, self._in_memory = store, frozenset(names), again, in_memory
         self._targets: dict[str, _Target] = {}
-        self._acknowledged: list[str] = []
+        self._aliases, self._app_name = aliases, UNNAMED
+        self._outboxes: Collection[str] = ()
+        self._reading = Trouble(logger, "reading tracked messages")
+        self._removing = Trouble(logger, "removing tracked messages")
+        self._acknowledged: list[tuple[str, str]] = []
         self._ended = Signal()
         self._waiting, self._oldest = 0, 0.0
         self._active = False
         self._app: RunningApp
         self._tracked: TrackedMessages
+
+    @property
+    def store(self) -> str:
+        """The name of the broker that stores the messages."""
+        return self._store
+
+    def attach(self, app_name: str, outboxes: Collection[str]) -> None:
+        """Note the app that publishes, and the store of its outbox. Called at build."""
+        self._app_name, self._outboxes = app_name, outboxes
 
     # -- as a component
 
@@ -98,6 +136,11 @@ class Tracked(Component):
             yield f"again={self._again!r}: at least 1 second is needed"
         if use.publishes and not self._names:
             yield "as publish middleware it needs the names to track: Tracked('db', ['orders'])"
+        yield from (wrong := list(alias_mistakes(self._aliases)))
+        for name, one in use.brokers.items() if use.publishes and not wrong else ():
+            target, address = self._targets[name], target_of(one, self._app_name)
+            target.sender = KnownRelay(self._app_name, address, spelt(self._aliases))
+            target.stored_as = msgspec.json.encode((name, self._app_name, address)).decode()
         groups: dict[tuple[str, str], str] = {}
         for one in use.subscribers:
             group = one.subscription.group
@@ -125,8 +168,15 @@ class Tracked(Component):
     async def close(self) -> None:
         """See `Component.close`."""
         if self._acknowledged:
-            await self._tracked.end(self._acknowledged)
+            await self._tracked.acknowledge(self._acknowledged)
             self._acknowledged = []
+
+    def health(self) -> Health:
+        """Unhealthy while the store fails, a broker accepts nothing, or messages of this app have no sender."""
+        reasons = [self._reading.text, self._removing.text]
+        for target in self._targets.values():
+            reasons += [target.refusals.reason(), target.strays.text if target.stranded else None]
+        return Health(not any(reasons), "; ".join(filter(None, reasons)))
 
     def gauges(self) -> dict[str, float]:
         """The number of stored messages, and the age of the oldest in seconds, at the last look."""
@@ -145,27 +195,40 @@ class Tracked(Component):
         async def track(message: Outgoing, call_next: NextPublish) -> object:
             if message.name not in self._names or not self._active:
                 return await call_next(message)
-            if message.using is not None or message.unique is not None or CURRENT_UNIT.get(None) is not None:
+            unit = None if message.at_once else CURRENT_UNIT.get(None)
+            if message.using is not None or message.unique is not None or self._is_of(unit, broker, *self._outboxes):
                 return await call_next(message)
-            message.headers = message.headers.merged({TRACKED: "1"})
+            message.headers = message.headers.merged({TRACKED: digest(f"{target.stored_as} {message.name}")})
+            row, due = row_of(message, broker), message.delay + self._again
             try:
-                await self._tracked.add(broker, [row_of(message, broker)], self._again)
+                if unit is not None and self._is_of(unit, self._store):
+                    await self._tracked.add_in(unit, target.stored_as, [row], due)
+                    await after_commit(partial(self._stored, target, row))
+                    return None
+                await self._tracked.add(target.stored_as, [row], due)
             except BrokerError as error:
                 kind = OutcomeUnknown if error.transient else Rejected
                 raise kind(f"storing it: {error}", name=message.name, message_id=message.message_id) from error
-            if not self.stopping:
-                if len(target.unsent) < _MOST and target.bytes < _MOST_BYTES:
-                    target.unsent.append(message)
-                    target.bytes += _size(message)
-                    target.arrived.set()
-                return None
-            try:
-                return await call_next(message)
-            except PublishError as error:
-                logger.warning("a stored message will be published again: %s", error)
-                return None
+            await self._stored(target, row)
+            return None
 
         return track
+
+    def _is_of(self, unit: UnitOfWork | None, *brokers: str) -> bool:
+        """Return whether `unit` is a transaction of one of these brokers."""
+        for broker in brokers:
+            with suppress(BrokerUnavailable):  # away since the start
+                if unit is not None and unit.belongs_to(self._app.connection(broker)):
+                    return True
+        return False
+
+    async def _stored(self, target: _Target, row: Outgoing) -> None:
+        if self.stopping:
+            await self._forwarded(target, [row])
+        elif len(target.unsent) < _MOST and target.bytes < _MOST_BYTES:
+            target.unsent.append(row)
+            target.bytes += _size(row)
+            target.arrived.set()
 
     async def _send(self, target: _Target) -> None:
         """Send new messages, and those that are due again. A failed message stays at the front."""
@@ -177,7 +240,7 @@ class Tracked(Component):
                     return
                 await target.arrived.wait_for(look_at - loop.time())
             if loop.time() >= look_at:
-                look_at = loop.time() + max(1.0, self._again / 10)
+                look_at = loop.time() + min(10.0, max(1.0, self._again / 10))
                 target.unsent += await self._due(target)
             batch, target.unsent = target.unsent[:_GROUP], target.unsent[_GROUP:]
             target.bytes = sum(map(_size, target.unsent))
@@ -188,29 +251,45 @@ class Tracked(Component):
                 await asyncio.sleep(1.0)
 
     async def _due(self, target: _Target) -> list[Outgoing]:
+        rows: list[Message] = []
         try:
-            rows = await self._tracked.due(target.broker, self._again, _GROUP)
+            for stored_as in self._own(target, await self._tracked.overdue()):
+                if len(target.unsent) < _MOST and target.bytes < _MOST_BYTES:
+                    rows += await self._tracked.due(stored_as, self._again, _GROUP)
             self._waiting, self._oldest = await self._tracked.waiting()
+            self._reading.worked()
         except BrokerError as error:
             if not error.transient:
                 raise
-            logger.warning("tracked messages: %s; trying again", error)
-            return []
-        known = {message.message_id for message in target.unsent}
-        return [restored(row) for row in rows if row.message_id not in known]
+            self._reading.failed(error)
+        known = set(map(_receipt, target.unsent))
+        return [row_of(restored(row), target.broker) for row in rows if _receipt(row) not in known]
+
+    def _own(self, target: _Target, overdue: Sequence[tuple[str, float]]) -> set[str]:
+        """Return the names under which messages to this broker are stored, and report those without a sender. Earlier
+        releases store them under the broker's name alone."""
+        own = {target.broker, target.stored_as}
+        strays: list[Origin] = []
+        for stored_as, seconds in overdue:
+            with suppress(msgspec.DecodeError):
+                broker, app, address = msgspec.json.decode(stored_as, type=tuple[str, str, str])
+                if broker == target.broker and serves(target.sender, Origin(app, address)):
+                    own.add(stored_as)
+                elif broker == target.broker and seconds > _STRAY:
+                    strays.append(Origin(app, address))
+        target.stranded = any(one.app == self._app_name != UNNAMED for one in strays)
+        if strays:
+            target.strays.failed(strays[0].advice("Tracked"))
+        else:
+            target.strays.worked()
+        return own
 
     async def _forwarded(self, target: _Target, batch: Sequence[Outgoing]) -> list[Outgoing]:
-        """Send messages, and return those to be tried again soon. Those that the broker refuses are tried again when
-        they are due."""
-        answers = await self._app.forward(batch, broker=target.broker, ordered=True)
-        errors = [error for error in answers if error is not None]
-        if errors:
-            logger.warning(
-                "%d stored messages wait, because broker %r did not take them: %s",
-                len(errors),
-                target.broker,
-                errors[0],
-            )
+        """Send rows, and return those to be tried again soon. Those that the broker refuses are tried again when they
+        are due."""
+        messages = [restored(row) for row in batch]
+        answers = await self._app.forward(messages, broker=target.broker, ordered=True)
+        target.refusals.note(messages, answers, self._again)
         return [
             one for one, error in zip(batch, answers, strict=True) if isinstance(error, Unavailable | OutcomeUnknown)
         ]
@@ -222,23 +301,23 @@ class Tracked(Component):
 
         async def acknowledge(message: Any, call_next: Next) -> object:
             messages = message.messages if isinstance(message, MessageBatch) else [message]
-            ids = [one.message_id if TRACKED in one.headers else None for one in messages]
-            if not self._active or not any(ids):
+            places = [str(place) if TRACKED in one.headers else None for place, one in enumerate(messages)]
+            if not self._active or not any(places):
                 return await call_next(message)
             done: list[str] = []
             try:
-                return await noting_successes(message, ids, (), done, lambda: call_next(message))
+                return await noting_successes(message, places, (), done, lambda: call_next(message))
             finally:
-                self._end(done)
+                await after_commit(partial(self._end, [_receipt(messages[int(place)]) for place in done]))
 
         return acknowledge
 
     def message_ended(self, message: Message, outcome: Outcome) -> None:
         """See `Component.message_ended`."""
         if self._active and TRACKED in message.headers:
-            self._end([message.message_id])
+            self._end([_receipt(message)])
 
-    def _end(self, ids: Sequence[str]) -> None:
+    def _end(self, ids: Sequence[tuple[str, str]]) -> None:
         if ids and len(self._acknowledged) < _MOST * 10:  # otherwise they come again, when the store is back
             self._acknowledged += ids
             self._ended.set()
@@ -251,10 +330,11 @@ class Tracked(Component):
                 continue
             ids, self._acknowledged = self._acknowledged[:_GROUP], self._acknowledged[_GROUP:]
             try:
-                await self._tracked.end(ids)
+                await self._tracked.acknowledge(ids)
+                self._removing.worked()
             except BrokerError as error:
                 if not error.transient:
                     raise
                 self._acknowledged[:0] = ids
-                logger.warning("tracked messages: %s; trying again", error)
+                self._removing.failed(error)
                 await asyncio.sleep(1.0)

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, TypedDict, TypeVar, Unpack
 from streamfw.broker import REPLY_PREFIX, Capabilities, Connection, UnitOfWork
 from streamfw.brokerkit.option_errors import near
 from streamfw.codec import Codec
-from streamfw.errors import DecodeError, Duplicate, PublishError, Rejected, TooLarge, Unavailable
+from streamfw.errors import BrokerUnavailable, DecodeError, Duplicate, PublishError, Rejected, TooLarge, Unavailable
 from streamfw.message import (
     CONTENT_TYPE,
     CORRELATION_ID,
@@ -38,6 +38,7 @@ from streamfw.message import (
 )
 from streamfw.middleware import NextPublish, PublishMiddleware, compose
 from streamfw.outbox.outbox import Outbox, OutboxUnit
+from streamfw.outbox.ownership import Origin
 from streamfw.runtime.reachability import Reachability
 from streamfw.unit_of_work import CURRENT_UNIT
 
@@ -131,7 +132,17 @@ def _check(options: PublishOptions) -> None:
 _KNOWN = frozenset(PublishOptions.__annotations__)
 
 
-async def send(connection: Connection | UnitOfWork, message: Outgoing) -> None:
+class _Away:
+    """Answers for a broker that has been away since the app started."""
+
+    def __init__(self, error: BrokerUnavailable) -> None:
+        self._why = str(error)
+
+    async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
+        return [Unavailable(self._why, name=one.name, message_id=one.message_id) for one in messages]
+
+
+async def send(connection: Connection | UnitOfWork | _Away, message: Outgoing) -> None:
     """Publish one message. Raises the broker's answer if it is an error."""
     answers = await connection.publish((message,))
     if answers and answers[0] is not None:
@@ -150,7 +161,7 @@ class PublishPath:
     - `connection`, `inbox`: available while the app runs.
     - `published`, `refused`: counts of accepted and refused messages.
     - `reachability`: shared with the broker's subscribers.
-    - `outbox`: stores messages which are published in a transaction of its store.
+    - `outbox`: stores messages which are published in a transaction of its store. `origin` goes with them.
     - `may_be_away`: a store takes messages for this broker, so the app starts without it.
     - `strict_names`: messages to a name without subscribers are refused, also by brokers that would keep them.
     """
@@ -170,6 +181,7 @@ class PublishPath:
     ) -> None:
         self._outbox = outbox
         self._stores_all = outbox is not None and outbox.always
+        self.origin: Origin | None = None
         self.may_be_away = self._stores_all
         self._strict_names = strict_names
         self.broker, self.codec, self._capabilities = broker, codec, capabilities
@@ -238,7 +250,10 @@ class PublishPath:
             if message.using is not None or in_unit or self._stores_all:
                 target = self._target(message)
             else:  # the same for the most common case
-                target = self._connection(self.broker)
+                try:
+                    target = self._connection(self.broker)
+                except BrokerUnavailable as away:
+                    target = _Away(away)
             await send(target, message)
         except Exception as error:
             self.refused += 1
@@ -319,6 +334,8 @@ class PublishPath:
         if not messages:
             return ()
         if self.send != self._send:  # middleware and tracers see each message
+            if messages[0].using is not None:  # a connection runs one statement at a time, in the caller's task
+                return [await self._send_one(message) for message in messages]
             answers: list[PublishError | None] = []
             for start in range(0, len(messages), AT_ONCE):
                 some = messages[start : start + AT_ONCE]
@@ -338,22 +355,28 @@ class PublishPath:
             return error
         return None
 
-    def _target(self, message: Outgoing) -> Connection | UnitOfWork:
+    def _target(self, message: Outgoing) -> Connection | UnitOfWork | _Away:
         """Return the caller's transaction, the handler's if it publishes on this broker or stores for it, or the
         connection."""
         if message.using is not None:
             caller: UnitOfWork = message.using
             return caller
-        connection = self._connection(self.broker)
+        connection = self._reached(self.broker)
         unit = CURRENT_UNIT.get(None) if self._transactions and not message.at_once else None
-        if unit is not None and unit.belongs_to(connection):
+        if unit is not None and not isinstance(connection, _Away) and unit.belongs_to(connection):
             return unit
         if self._outbox is None or message.at_once:
             return connection
         store = self._connection(self._outbox.store)
         if unit is not None and unit.belongs_to(store):
-            return OutboxUnit(self._outbox, unit, self.broker)
-        return OutboxUnit(self._outbox, store, self.broker) if self._stores_all else connection
+            return OutboxUnit(self._outbox, unit, self.broker, self.origin)
+        return OutboxUnit(self._outbox, store, self.broker, self.origin) if self._stores_all else connection
+
+    def _reached(self, broker: str) -> Connection | _Away:
+        try:
+            return self._connection(broker)
+        except BrokerUnavailable as away:
+            return _Away(away)
 
     def _count(self, answers: Sequence[PublishError | None]) -> None:
         failed = [error for error in answers if error is not None]
@@ -395,7 +418,7 @@ class PublishPath:
                 if messages[i].key in stopped:
                     why = "an earlier message of its key was not published"
                     answers[i] = Unavailable(why, name=messages[i].name, message_id=messages[i].message_id)
-            told = await self._connection(self.broker).publish([messages[i] for i in sent]) if sent else ()
+            told = await self._reached(self.broker).publish([messages[i] for i in sent]) if sent else ()
             for i, error in zip(sent, told, strict=False):  # an empty answer: all went well
                 answers[i] = error
         self._count(answers)

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from streamfw.relay_registry import KnownRelay, RelayRegistry
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.schema.relays import ANNOUNCE_SQL, LOOK_SQL, MOVE_SQL, RELAYS
 
-if TYPE_CHECKING:
-    from streamfw_postgres.connection import PostgresConnection
+from .administration import Administration
 
 __all__ = ["PostgresRelayRegistry"]
 
@@ -18,7 +16,7 @@ __all__ = ["PostgresRelayRegistry"]
 class PostgresRelayRegistry(RelayRegistry):
     """See `RelayRegistry`. One relay uses it."""
 
-    def __init__(self, host: PostgresConnection) -> None:
+    def __init__(self, host: Administration) -> None:
         self._host, self._role, self._schema = host, host.dedicated("outbox", 120.0), host.settings.schema
         self._consumer: int | None = None
 
@@ -38,7 +36,7 @@ class PostgresRelayRegistry(RelayRegistry):
 
     async def move(self, source: str, destination: str) -> int:
         """See `RelayRegistry.move`."""
-        await self._host.ensure_queue(destination)
+        await self._role.fetch(self._host.statements.ensure_queue, destination)
         moved = await self._role.count(placed(MOVE_SQL, self._schema), source, destination)
         if moved:
             self._host.available(destination)

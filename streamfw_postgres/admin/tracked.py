@@ -7,7 +7,8 @@ from typing import TypeAlias
 
 from streamfw.brokerkit.combining import Combined
 from streamfw.message import Message, Outgoing
-from streamfw.tracked_messages import TrackedMessages
+from streamfw.tracked_messages import TRACKED, StoreTransaction, TrackedMessages
+from streamfw_postgres.publish.encoding import text_mistake
 from streamfw_postgres.schema.headers import encode, readable
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.schema.tracked import TrackedStatements
@@ -15,7 +16,18 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 __all__ = ["PostgresTrackedMessages"]
 
-Row: TypeAlias = tuple[str, str, float, "str | None", "bytes | None", bytes]
+Row: TypeAlias = tuple[str, str, float, "str | None", "bytes | None", bytes, str]
+Receipt: TypeAlias = tuple[str, "str | None"]
+
+
+def _rows(broker: str, messages: Sequence[Outgoing], again: float) -> list[Row]:
+    return [
+        (m.message_id, broker, again, m.key, encode(m.headers), m.body, m.headers.get(TRACKED, "1")) for m in messages
+    ]
+
+
+def _columns(rows: Sequence[Row | Receipt]) -> list[list[object]]:
+    return [list(column) for column in zip(*rows, strict=True)]
 
 
 class PostgresTrackedMessages(TrackedMessages):
@@ -24,20 +36,36 @@ class PostgresTrackedMessages(TrackedMessages):
 
     def __init__(self, role: DedicatedConnection, schema: str, ready: Callable[[], Awaitable[None]]) -> None:
         self._role, self._ready = role, ready
-        names = ("ADD", "END", "DUE", "WAITING")
+        names = ("ADD", "END", "DUE", "OVERDUE", "WAITING")
         self._sql = {name: placed(getattr(TrackedStatements, name), schema) for name in names}
         self._add = Combined[Row, None](self._added)
-        self._end = Combined[str, None](self._ended)
+        self._end = Combined[Receipt, None](self._ended)
 
     async def add(self, broker: str, messages: Sequence[Outgoing], again: float) -> None:
         """See `TrackedMessages.add`."""
         await self._ready()
-        await self._add([(m.message_id, broker, again, m.key, encode(m.headers), m.body) for m in messages])
+        await self._add(_rows(broker, messages, again))
+
+    async def add_in(self, unit: StoreTransaction, broker: str, messages: Sequence[Outgoing], again: float) -> None:
+        """See `TrackedMessages.add_in`."""
+        await self._ready()
+        await unit.execute(self._sql["ADD"], _columns(_rows(broker, messages, again)))
+
+    async def acknowledge(self, receipts: Sequence[tuple[str, str]]) -> None:
+        """See `TrackedMessages.acknowledge`. Text that the table cannot hold names no row."""
+        await self._ready()
+        if storable := [one for one in receipts if not text_mistake("".join(one))]:
+            await self._end(storable)
+
+    async def overdue(self) -> Sequence[tuple[str, float]]:
+        """See `TrackedMessages.overdue`."""
+        await self._ready()
+        return [(broker, seconds) for broker, seconds in await self._role.fetch(self._sql["OVERDUE"])]
 
     async def end(self, ids: Sequence[str]) -> None:
         """See `TrackedMessages.end`."""
         await self._ready()
-        await self._end(ids)
+        await self._end([(one, None) for one in ids])
 
     async def due(self, broker: str, again: float, limit: int) -> Sequence[Message]:
         """See `TrackedMessages.due`."""
@@ -45,8 +73,15 @@ class PostgresTrackedMessages(TrackedMessages):
         rows = await self._role.fetch(self._sql["DUE"], broker, again, limit)
         rows.sort(key=lambda row: (row[4], row[0]))
         return [
-            Message(name=broker, body=body, message_id=identity, key=key, raw_headers=readable(headers))
-            for identity, key, headers, body, _ in rows
+            Message(
+                name=broker,
+                body=body,
+                message_id=identity,
+                key=key,
+                timestamp=made.timestamp(),
+                raw_headers=readable(headers),
+            )
+            for identity, key, headers, body, made in rows
         ]
 
     async def waiting(self) -> tuple[int, float]:
@@ -56,9 +91,9 @@ class PostgresTrackedMessages(TrackedMessages):
         return count, oldest
 
     async def _added(self, rows: Sequence[Row]) -> Sequence[None]:
-        await self._role.fetch(self._sql["ADD"], *map(list, zip(*rows, strict=True)))
+        await self._role.fetch(self._sql["ADD"], *_columns(rows))
         return [None] * len(rows)
 
-    async def _ended(self, ids: Sequence[str]) -> Sequence[None]:
-        await self._role.fetch(self._sql["END"], list(ids))
+    async def _ended(self, ids: Sequence[Receipt]) -> Sequence[None]:
+        await self._role.fetch(self._sql["END"], *_columns(ids))
         return [None] * len(ids)

@@ -1,0 +1,91 @@
+"""Decides which app sends a stored message, when several share a store.
+
+A message at the wrong broker cannot be taken back, and one that waits can be sent later. So in doubt it waits.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator, Sequence
+from typing import Final
+from urllib.parse import quote
+
+import msgspec
+
+from streamfw.broker import Broker
+from streamfw.brokerkit.addresses import same_broker
+from streamfw.config.brokers import make_broker
+from streamfw.errors import ConfigError
+from streamfw.relay_registry import KnownRelay
+
+__all__ = ["UNNAMED", "Origin", "alias_mistakes", "digest", "owners_of", "serves", "spelt", "target_of"]
+
+UNNAMED: Final = "default"
+
+
+class Origin(msgspec.Struct, frozen=True, array_like=True):
+    """The app that stored a message. `target`: the address of the broker, empty if the app has not configured it.
+    `group` and `relays` are options of its outbox."""
+
+    app: str
+    target: str
+    group: str = "relay"
+    relays: bool = True
+
+    def advice(self, part: str) -> str:
+        """Return the report of messages that no running app sends."""
+        place = repr(self.target) if self.target else "a broker that it does not configure"
+        alias = self.target if self.target and not self.target.startswith("memory:///") else self.app
+        return (
+            f"app {self.app!r} stored messages for {place}, and no running app sends them: start it, or if they are "
+            f"for this app's broker, use {part}(.., aliases=[{alias!r}])"
+        )
+
+
+def target_of(broker: Broker, app: str) -> str:
+    """Return the address of an app's broker. A memory broker without a name belongs to its app."""
+    return f"memory:///{quote(app)}" if broker.url == "memory://" else broker.address()
+
+
+def digest(text: str) -> str:
+    """Return a short name for a text."""
+    return hashlib.blake2b(text.encode("utf-8", "surrogatepass"), digest_size=6).hexdigest()
+
+
+def spelt(aliases: Sequence[str]) -> tuple[str, ...]:
+    """Return the aliases with addresses instead of URLs."""
+    return tuple(make_broker("aliases", one).address() if "://" in one else one for one in aliases)
+
+
+def alias_mistakes(aliases: object) -> Iterator[str]:
+    """Yield the mistakes in ``aliases=``."""
+    if not isinstance(aliases, list | tuple) or not all(isinstance(one, str) and one for one in aliases):
+        yield "aliases= is a list of broker URLs and app names, such as ['kafka://old-host:9092', 'web']"
+        return
+    try:
+        spelt(aliases)
+    except ConfigError as error:
+        yield str(error)
+    except ExceptionGroup as errors:
+        yield from map(str, errors.exceptions)
+
+
+def serves(relay: KnownRelay, origin: Origin) -> bool:
+    """Return whether a relay publishes to the broker of `origin`, by its address or an alias."""
+    return origin.app in relay.aliases or any(same_broker(origin.target, one) for one in (relay.target, *relay.aliases))
+
+
+def owners_of(origin: Origin, relays: Sequence[KnownRelay]) -> list[KnownRelay]:
+    """Return the relays that may send the messages of `origin`."""
+    relays = [one for one in relays if one.target]
+    if serving := [one for one in relays if serves(one, origin)]:
+        return serving
+    found = [one for one in relays if one.app == origin.app]
+    if not origin.target:
+        found = found or relays
+        found = [one for one in found if one.group == origin.group] or found
+    elif origin.relays or origin.app == UNNAMED:
+        return []
+    running = {one.app for one in found if one.alive}
+    found = [one for one in found if one.alive or one.app not in running]  # not the former brokers of an app
+    return [one for one in found if all(serves(one, Origin(other.app, other.target)) for other in found)]

@@ -1,0 +1,175 @@
+"""The relay of an outbox.
+
+It is an ordinary subscriber of the store, in order by key. It publishes each batch to the broker, and ends the rows
+that the broker has accepted. If it dies in between, they are published again, with the same message id.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+
+import msgspec
+
+from streamfw.broker import Broker, Health
+from streamfw.brokerkit.signal import Signal
+from streamfw.brokerkit.trouble import Trouble
+from streamfw.component import Component, RunningApp, UsingSubscriber
+from streamfw.declaration import Batch, Declaration
+from streamfw.errors import BrokerError, Rejected
+from streamfw.message import Message, Outgoing
+from streamfw.middleware import Next
+from streamfw.outcome import DeadLetter, Outcome, Retry
+from streamfw.relay_registry import KnownRelay
+
+from .outbox import Forward, Outbox, queue_of, restored
+from .ownership import Origin, spelt
+from .refusals import Refusals
+from .sharing import GROUP, HERE, Sharing, queue_to
+
+__all__ = ["Relay"]
+
+logger = logging.getLogger("streamfw")
+LOOK_EVERY = 3.0  # seconds between two looks for rows without a relay
+Outcomes = list[Outcome | None]
+
+
+class Relay(Component):
+    """Sends the stored messages of `broker`. It stands among the middleware of its subscribers, so that it lives only
+    in processes that run them."""
+
+    def __init__(self, outbox: Outbox, store: Broker, broker: str, origin: Origin | None, forward: Forward) -> None:
+        self.name = f"relay_{broker}"
+        self._outbox, self._store, self._broker, self._forward = outbox, store, broker, forward
+        self._origin = origin if store.registers_relays else None
+        self._queue, self._group = queue_of(broker), outbox.group
+        self._refusals = Refusals(f"relaying the outbox to broker {broker!r}")
+        self._looking = Trouble(logger, f"looking at the relays of {self._queue!r}")
+        self._sorting = Trouble(logger, f"sorting the messages of {self._queue!r}")
+        self._sharing: Sharing | None = None
+        self._stopped = Signal()
+
+    def subscribers(self) -> list[Declaration]:
+        """Return the subscriber of the common queue, and that of the target's own queue."""
+        outbox, store = self._outbox, self._store
+        common = store.emitted_source(self._queue) if outbox.emit else store.ordered_source(self._queue)
+        found = [self._subscriber(self._sort, common, outbox.group)]
+        if self._origin is not None and self._origin.target:
+            found.append(self._subscriber(self._send, store.ordered_source(queue_to(self._queue, self._origin)), GROUP))
+        return found
+
+    def _subscriber(
+        self, handle: Callable[[Sequence[Message]], Awaitable[Outcomes]], source: object, group: str
+    ) -> Declaration:
+        async def relay(rows: list[Message]) -> list[Outcome | None]:
+            return await handle(rows)
+
+        relay.__name__ = relay.__qualname__ = self.name
+        return Declaration(
+            handler=relay,
+            source=source,
+            broker=self._outbox.store,
+            group=group,
+            ordered_by="key",
+            batch=Batch(self._outbox.batch),
+            workers=4,
+            backoff=self._outbox.backoff,
+            dead_letter=f"{self._queue}.dead",
+            middleware=[self],
+        )
+
+    # -- as a component
+
+    def __call__(self, message: object, call_next: Next) -> Awaitable[object]:
+        """Pass a batch on."""
+        return call_next(message)
+
+    def for_subscriber(self, subscriber: UsingSubscriber) -> None:
+        """Note the group, which the configuration may override."""
+        if subscriber.subscription.name == self._queue:
+            self._group = subscriber.subscription.group
+
+    async def begin(self, app: RunningApp) -> None:
+        """See `Component.begin`."""
+        if (origin := self._origin) is not None:
+            me = KnownRelay(origin.app, origin.target, spelt(self._outbox.aliases), self._group, self._outbox.emit)
+            sharing = Sharing(app.connection(self._outbox.store), self._queue, me)
+            await sharing.announce()
+            self._sharing = sharing
+
+    async def run(self) -> None:
+        """Stay known to the other relays, and look for rows without one."""
+        if (sharing := self._sharing) is None:
+            return
+        while not self.stopping:
+            try:
+                await sharing.announce()
+                await sharing.adopt()
+                self._looking.worked()
+            except BrokerError as error:
+                self._looking.failed(error)
+            if not self.stopping:
+                await self._stopped.wait_for(LOOK_EVERY)
+        with suppress(BrokerError):  # then it expires
+            await sharing.announce(0.0)
+
+    def stop(self) -> None:
+        """See `Component.stop`."""
+        self._stopped.set()
+
+    def health(self) -> Health:
+        """Unhealthy while the store fails, the broker accepts nothing, or rows that may be for it have no relay."""
+        stranded = None if self._sharing is None else self._sharing.stranded
+        reasons = [self._refusals.reason(), self._looking.text, self._sorting.text, stranded]
+        return Health(not any(reasons), "; ".join(filter(None, reasons)))
+
+    def gauges(self) -> dict[str, float]:
+        """The number of targets with waiting messages and no running relay."""
+        return {} if self._sharing is None else {"targets_without_relay": len(self._sharing.strays)}
+
+    # -- relaying
+
+    async def _sort(self, rows: Sequence[Message]) -> Outcomes:
+        if (sharing := self._sharing) is None:
+            return await self._send(rows)
+        outcomes: Outcomes = [None] * len(rows)
+        ways: list[str | None] = [self._queue] * len(rows)
+        try:
+            ways = await sharing.sort(rows)
+            own = [place for place, way in enumerate(ways) if way == HERE]
+            for place, outcome in zip(own, await self._send([rows[place] for place in own]), strict=True):
+                if isinstance(outcome, Retry) and (self._outbox.emit or not sharing.alone):
+                    ways[place] = sharing.queue  # here it would hold the log, or the same key of another app
+                else:
+                    outcomes[place] = outcome
+            if leaving := [(row, way) for row, way in zip(rows, ways, strict=True) if way]:
+                await sharing.hand_over(leaving)
+        except BrokerError as error:
+            self._sorting.failed(error)
+            return [Retry() if way else outcome for way, outcome in zip(ways, outcomes, strict=True)]
+        self._sorting.worked()
+        return outcomes
+
+    async def _send(self, rows: Sequence[Message]) -> Outcomes:
+        """A message that its broker can never take is put aside. Others are tried again, and hold those behind them.
+        That includes messages without a receiver, which may come with the next deployment."""
+        outcomes: Outcomes = [None] * len(rows)
+        messages: list[Outgoing] = []
+        places: list[int] = []
+        for place, row in enumerate(rows):
+            try:
+                messages.append(restored(row))
+                places.append(place)
+            except (ValueError, msgspec.DecodeError) as error:
+                outcomes[place] = DeadLetter(f"no message of an outbox: {error}")
+        if not messages:
+            return outcomes
+        answers = list(await self._forward(messages, broker=self._broker, ordered=True))
+        for index, answer in enumerate(answers):
+            if isinstance(answer, Rejected):
+                outcomes[places[index]], answers[index] = DeadLetter(f"{type(answer).__name__}: {answer}"), None
+            elif answer is not None:
+                outcomes[places[index]] = Retry()
+        self._refusals.note(messages, answers, self._outbox.backoff.max)
+        return outcomes

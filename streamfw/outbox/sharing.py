@@ -1,0 +1,138 @@
+"""Sorts the rows of an outbox that several apps share.
+
+Theory of operation
+    All apps store into ``outbox.<broker>``, so a publish needs no look-up, and any relay may get any row. Each target
+    also has a queue of its own, ``outbox.<broker>.to-<digest>``, which only its relays read.
+
+    A relay sends its own rows directly, and hands the others over to their target's queue. While that queue has rows,
+    the target's own relay appends to it too. A row is handed over before it is acknowledged, and the next row of its
+    key is sorted after that, so the key keeps its order.
+
+    Rows without a known relay wait in the queue of the address that they name. A relay adopts such a queue when it
+    turns out to be its own.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import Final
+
+from streamfw.broker import Connection, Subscription
+from streamfw.brokerkit.trouble import Trouble
+from streamfw.errors import BrokerUnavailable
+from streamfw.message import Message, Outgoing
+from streamfw.outcome import ACK
+from streamfw.relay_registry import KnownRelay
+
+from .outbox import origin_of
+from .ownership import UNNAMED, Origin, digest, owners_of
+
+__all__ = ["GROUP", "HERE", "Sharing", "queue_to"]
+
+GROUP: Final = "relay"  # of the queues of targets
+HERE: Final = ""
+_ALIVE: Final = 15.0  # seconds
+
+
+def queue_to(common: str, one: Origin | KnownRelay) -> str:
+    """Return the name of the queue of a target."""
+    return f"{common}.to-{digest(one.target or one.app)}"
+
+
+class Sharing:
+    """One relay among the others. Methods raise `BrokerError`.
+
+    `alone`: no relay has another target. `strays`: the origins of rows that no running relay takes. `stranded`: the
+    report of those that may be meant for this one.
+    """
+
+    def __init__(self, store: Connection, common: str, me: KnownRelay) -> None:
+        self._store, self._registry, self._common, self._me = store, store.relays(), common, me
+        self._trouble = Trouble(logging.getLogger("streamfw"), f"finding a relay for all messages of {common!r}")
+        self.queue = queue_to(common, me)
+        self.alone, self._adopted = True, False
+        self.strays: list[Origin] = []
+        self.stranded: str | None = None
+
+    async def announce(self, seconds: float = _ALIVE) -> None:
+        """Tell the other relays that this one runs for so long."""
+        await self._registry.announce(self._common, self._me, seconds)
+
+    async def _look(self) -> tuple[list[KnownRelay], Sequence[str]]:
+        relays, filled = await self._registry.look(self._common)
+        self.alone = all(one.target == self._me.target for one in relays)
+        return [self._me, *relays], filled
+
+    async def sort(self, rows: Sequence[Message]) -> list[str | None]:
+        """Return the way of each row: `HERE`, a queue, or None if its relay has a copy in another group."""
+        if not self._adopted:  # adopted rows are older
+            await self.adopt()
+        relays, filled = await self._look()
+        origins = [origin_of(row) for row in rows]
+        ways = {origin: self._way(origin, relays, filled) for origin in set(origins)}
+        pairs = zip(rows, map(ways.__getitem__, origins), strict=True)
+        return [None if copied is not None and row.timestamp >= copied else way for row, (way, copied) in pairs]
+
+    def _way(
+        self, origin: Origin | None, relays: Sequence[KnownRelay], filled: Sequence[str]
+    ) -> tuple[str, float | None]:
+        """Return the way of an origin's rows, and the time from which another group has a copy of them."""
+        me = self._me
+        origin = origin or Origin(me.app, me.target, me.group)
+        owners = owners_of(origin, relays)
+        mine = me in owners
+        others = [one for one in owners if one.group != me.group and one.emit == me.emit]
+        if mine:
+            others = [one for one in others if one.app == origin.app != me.app and one.group == origin.group]
+        if me.emit:  # a message is only written while the slot of its group exists
+            copied = 0.0 if origin.group != me.group and (others or not mine) else None
+        else:
+            copied = min((one.since for one in others if one.since is not None), default=None)
+        first = queue_to(self._common, owners[0] if owners else origin)
+        # Rows in the other queues will be adopted behind those in the first one, so new rows go behind them.
+        queues = sorted((queue_to(self._common, one) for one in (origin, *owners)), key=first.__eq__)
+        return next((queue for queue in queues if queue in filled), HERE if mine else first), copied
+
+    async def hand_over(self, rows: Sequence[tuple[Message, str]]) -> None:
+        """Append rows to queues, all or none."""
+        copies = [
+            Outgoing(
+                name=queue, body=row.body, message_id=row.message_id, key=row.key, headers=row.headers, stored=True
+            )
+            for row, queue in rows
+        ]
+        async with self._store.transaction() as unit:
+            for error in filter(None, await unit.publish(copies)):
+                raise BrokerUnavailable(str(error)) from error
+            await unit.finish(ACK)
+
+    async def adopt(self) -> None:
+        """Take over the queues that are meant for this relay and have no running one, and report the others."""
+        relays, filled = await self._look()
+        read = {queue_to(self._common, one) for one in relays if one.alive and one.target}
+        strays, stranded = [], None
+        for queue in filled:
+            if queue in read or (origin := await self._origin(queue, relays)) is None:
+                continue
+            owners = owners_of(origin, relays)
+            if self._me in owners:
+                await self._registry.move(queue, self.queue)
+            elif not any(one.alive for one in owners):
+                strays.append(origin)
+                if origin.app == self._me.app != UNNAMED or not (owners or (origin.relays and origin.target)):
+                    stranded = origin.advice("Outbox")
+        self.strays, self.stranded, self._adopted = strays, stranded, True
+        if strays:
+            self._trouble.failed("; ".join(one.advice("Outbox") for one in strays[:3]))
+        else:
+            self._trouble.worked()
+
+    async def _origin(self, queue: str, relays: Sequence[KnownRelay]) -> Origin | None:
+        for one in relays:
+            if queue_to(self._common, one) == queue:
+                return Origin(one.app, one.target, one.group)
+        for group in ("", GROUP):
+            for row in await self._store.peek(Subscription(queue, group), 1):
+                return origin_of(row)
+        return None
