@@ -69,7 +69,7 @@ class Builder:
         self._settings, self._codec, self._middleware = app.settings, app.codec, app.middleware
         self._publish_middleware, self._inbox = app.publish_middleware, app.inbox
         self._connection, self._state_type = app.connection, app.state_type
-        self._outbox = OutboxUse(app.outbox, app.forward)
+        self._app, self._outbox = app, OutboxUse(app.outbox, app.forward)
         self._publish_paths: dict[str, PublishPath] = {}
         self._offload = Offload(app.settings.threads, app.settings.processes)
         self._given = app.brokers
@@ -103,6 +103,7 @@ class Builder:
                 self._settings.strict_names,
                 self._outbox.of(name),
             )
+        self._outbox.attach(self._app, declared, self._publish_paths)
         for mistake in self._outbox.mistakes():
             self.wrong("outbox", mistake)
         relays = self._outbox.relays()

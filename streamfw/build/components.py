@@ -31,7 +31,9 @@ def components_among(*lists: object) -> list[Component]:
     for each in lists:
         if not isinstance(each, Sequence):  # this mistake is reported elsewhere
             continue
-        found += [one for one in each if isinstance(one, Component) and not any(one is known for known in found)]
+        for one in each:
+            if isinstance(one, Component) and not any(one is known for known in found):
+                found.append(one)
     return found
 
 
