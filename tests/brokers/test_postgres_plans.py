@@ -210,13 +210,13 @@ STATEMENTS: dict[str, tuple[str, str, int | None]] = {
     "depth": ("int, int", "1, 1000", 1000),
     "neighbours": ("int, bool", "1, false", CALL),
     "publish_unique": (
-        "text, text, bool, float8, text, text, bytea, bytea, int, float8",
-        "'q', 'key', true, 0, 'new', null, null, 'x', 0, 0",
+        "text, text, text, float8, text, text, bytea, bytea, int, float8, bool",
+        "'q', 'key', 'replace', 0, 'new', null, null, 'x', 0, 0, true",
         CALL,
     ),
     "cancel": ("text, text, text", "'q', null, 'key'", CALL),
     "reschedule": ("text, text, text, float8", "'q', null, 'key', 5", CALL),
-    "sweep_unique": ("", "", CALL),
+    "sweep_unique": ("text, text", "'', ''", CALL),
     "lock_note": ("int, bigint, text, bigint[]", f"1, 99, '5', {SOME}", 200),
     "lock_fold": ("int, bigint[], bigint[], bigint[]", "1, array[7], array[8], array[9]", 8000),
 }
