@@ -29,6 +29,7 @@ __all__ = ["Ticks"]
 log = logging.getLogger("streamfw.postgres")
 # Seconds that a tick may take. After some slower ones in a row, or one that is much slower, walks move away.
 _SLOW, _MOST_SLOW = 0.02, 3
+_UNSEEN = 1.0  # seconds without a new walk, after which each tick is followed by a claim
 _LONGEST_REST = 30.0  # seconds between two walks
 
 
@@ -46,7 +47,7 @@ class Ticks:
         self._slow = 0
         self._walking: asyncio.Task[None] | None = None
         self._walked: asyncpg.Record | None = None
-        self._walk_at = self._took = 0.0
+        self._walk_at = self._walk_began = self._took = 0.0
         self._trouble = Trouble(log, "looking for messages that came back")
 
     def within(self, seconds: float) -> None:
@@ -69,6 +70,7 @@ class Ticks:
         walks = self._slow < _MOST_SLOW
         if not walks and self._walking is None and began >= self._walk_at:
             self._walking = asyncio.create_task(self._walk(), name="streamfw look")
+            self._walk_began = began
         row = await (self._claimer.look() if walks else self._claimer.due())
         found, more, next_due = await self._claimer.ticked(row)
         now = loop.time()
@@ -80,7 +82,7 @@ class Ticks:
         if next_due is not None:
             self.within(next_due)
         self.at = now if more else max(self.at, self._rest)
-        return found or not walks
+        return found or (not walks and began >= self._walk_began + _UNSEEN)
 
     async def _walk(self) -> None:
         loop = asyncio.get_running_loop()

@@ -9,6 +9,8 @@ import pytest
 
 from streamfw import App, Batch, Message, Retry, subscriber
 from streamfw_postgres import PostgresBroker, Queue
+from streamfw_postgres.schema import migrations
+from streamfw_postgres.schema.queues import QUEUES
 from tests.helpers import eventually
 
 from .postgres_kit import ack, bodies, fetch, kit, outgoing
@@ -219,3 +221,20 @@ async def test_more_retries_than_the_process_holds_stop_no_other_key(database, k
         assert {attempt for _, _, attempt in runs} == {1}
         assert (await asyncio.to_thread(app.health)).ok
         await eventually(lambda: on.sql.fetchval("select count(*) = $1 from streamfw.message", total))
+
+
+async def test_rows_and_rights_of_version_5_survive_the_migration(database, late):
+    await migrations.apply(late, "streamfw", migrations.Part("queues", QUEUES.migrations[:5]), 1)
+    await late.execute(
+        "grant all on streamfw.member to public; select streamfw.register_group('q', 'g'); "
+        "update streamfw.consumer set usual_priority = fair_time; "
+        "select streamfw.publish('q', 'x', key => 'b', delay => '1 h') from generate_series(1, 9)"
+    )
+    await send(late, "a", 1, 2)
+    async with kit(database) as on:
+        await send(late, "a", 3)
+        await send(late, "b", 1)
+        source = await on.open("q", source=FAIR, ordered_by="key")
+        assert await handled(source, 4) == [b"a 1", b"b 1", b"a 2", b"a 3"]
+        assert await on.count() == 9
+        assert await late.fetchval("select has_table_privilege('public', 'streamfw.held_key', 'insert')")
