@@ -6,10 +6,11 @@ import asyncpg
 import pytest
 
 from streamfw import App, Backoff, subscriber
-from streamfw.broker import Subscription
+from streamfw.broker import Settlement, Subscription
 from streamfw.errors import Duplicate, Unavailable
 from streamfw.inbox import Inbox
 from streamfw.memory.broker import MemoryBroker
+from streamfw.outcome import ACK
 from streamfw_postgres import PostgresBroker, Queue, migrate
 from tests.helpers import eventually
 
@@ -164,3 +165,46 @@ async def test_the_right_to_publish_is_needed_and_enough(on_postgres, database, 
         placed = [await app.publish_unique("q", 1, "u", if_waiting=mode) for mode in ("keep", "keep", "replace")]
     assert [one.how for one in placed] == ["new", "kept", "replaced"]
     await sql.execute(f'drop owned by "{role}"; drop role "{role}"')
+
+
+@pytest.mark.parametrize("mode", ["keep", "replace"])
+async def test_a_late_success_leaves_a_row_that_was_requested_again(on_postgres, sql, mode):
+    async with App(broker=on_postgres).running() as app:
+        source = await app.connection().open(Subscription("q", "g", source=Queue("q", form="rowlock")))
+        await app.publish_unique("q", 1, "u")
+        (delivery,) = await source.fetch(1, 1000)
+        await sql.execute(
+            "select pg_terminate_backend(pid, 30000) from pg_stat_activity "
+            "where backend_xid = (select xmax from streamfw.message)"
+        )
+        assert (await app.publish_unique("q", 2, "u", if_waiting=mode)).how != "new"
+        await source.settle([Settlement(delivery, ACK)])
+        await source.close()
+        assert len(await waiting(app, "g")) == 1
+
+
+@pytest.mark.parametrize("form", ["lease", "rowlock"])
+@pytest.mark.parametrize("mode", ["keep", "replace"])
+async def test_the_last_change_is_seen_while_all_run_together(on_postgres, database, form, mode, monkeypatch):
+    monkeypatch.setattr("streamfw_postgres.publish.unique_keys.SWEEP", 0.01)
+    versions, seen = [0, 0], {}
+
+    def reader(group):
+        @subscriber(Queue("q", form=form), group=group)
+        async def read(key: int):
+            seen[group, key] = versions[key]
+
+        return read
+
+    async def change():
+        connection = await database.connect()
+        for key in [0, 1] * 10:
+            async with connection.transaction():
+                await app.publish_unique("q", key, str(key), if_waiting=mode, using=connection)
+                await asyncio.sleep(0.005)
+                versions[key] += 1
+        await connection.close()
+
+    async with App(reader("a"), reader("b"), broker=on_postgres, middleware=[Inbox()]).running() as app:
+        await asyncio.gather(change(), change(), change())
+        await eventually(lambda: list(seen.values()) == [30] * 4)
