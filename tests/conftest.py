@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 import pytest
+from hypothesis import HealthCheck, settings
 
 from tests.services import kafka as kafka_services
 from tests.services import postgres as services
@@ -22,6 +23,9 @@ from tests.services._homes import keep_files_in_memory
 pytest_plugins = ["tests.leaked_connections", "tests.selection"]
 
 keep_files_in_memory()
+
+settings.register_profile("any speed", deadline=None, derandomize=True, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("any speed")
 
 # A run in the background, or under `nohup`, ignores these; the programs that tests start would inherit it.
 for _number, _handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):

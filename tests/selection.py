@@ -64,8 +64,10 @@ SOAK = _patterns(
     "unit/test_typing.py::test_the_checkers",
 )
 
-# Tests that start many processes. Each lane runs in one worker, so that they leave CPU time for the other tests.
+# Tests that start many processes. Lanes begin first, and each runs in one worker, which leaves CPU time for others.
 LANES = {
+    "combinations": _patterns("combinations/"),
+    "embedded": _patterns("brokers/test_embedded", "newcomer/test_demo"),
     "faults": _patterns("faults/test_kafka_cuts", "faults/test_r", "faults/test_wal", "faults/test_exactly_once"),
     "more-faults": _patterns("faults/test_c", "faults/test_kills", "faults/test_o", "faults/test_p", "faults/test_t"),
 }

@@ -11,6 +11,7 @@ import stat
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -43,6 +44,24 @@ def home(tmp_path: Path) -> Iterator[Path]:
     yield path
     if path.is_dir():
         server(path).crash(signal.SIGQUIT)
+
+
+@pytest.fixture(scope="session")
+def template(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    async def make() -> None:
+        async with embedded(path):
+            pass
+
+    path = tmp_path_factory.mktemp("template") / "db"
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(asyncio.run, make()).result()
+    return path
+
+
+@pytest.fixture
+def used_before(template: Path, home: Path) -> None:
+    """Saves the second that initdb takes, in tests that are not about the first start."""
+    subprocess.run(["cp", "-a", template, home], check=True)
 
 
 def server(home: Path) -> PostgresServer:
@@ -135,12 +154,14 @@ async def test_the_path_may_be_text_and_its_parents_are_made(tmp_path: Path) -> 
         assert await fetch(facts, "select 1") == 1
 
 
+@pytest.mark.usefixtures("used_before")
 async def test_settings_go_over_the_default_ones(home: Path) -> None:
     async with embedded(home, settings={"max_connections": "17", "wal_level": "logical"}) as facts:
         assert await fetch(facts, "show max_connections") == "17"
         assert await fetch(facts, "show wal_level") == "logical"
 
 
+@pytest.mark.usefixtures("used_before")
 async def test_the_end_of_the_last_user_disconnects_clients_with_open_transactions(home: Path) -> None:
     async with embedded(home) as facts:
         connection = await asyncpg.connect(facts.dsn)
@@ -152,6 +173,7 @@ async def test_the_end_of_the_last_user_disconnects_clients_with_open_transactio
         assert await fetch(facts, "select count(*) from t") == 0
 
 
+@pytest.mark.usefixtures("used_before")
 async def test_an_error_in_the_body_stops_the_server_and_passes(home: Path) -> None:
     with pytest.raises(LookupError, match="the body's"):
         async with embedded(home):
@@ -227,6 +249,7 @@ async def test_the_password_is_in_no_description_no_log_and_no_argument(home: Pa
     assert facts.password not in (home / "server.log").read_text()
 
 
+@pytest.mark.usefixtures("used_before")
 async def test_the_password_is_in_no_error(home: Path) -> None:
     async with embedded(home) as facts:
         pass
@@ -305,6 +328,7 @@ async def test_a_path_too_long_for_a_socket(tmp_path: Path) -> None:
 # ---------------------------------------------------------------------- several users
 
 
+@pytest.mark.usefixtures("used_before")
 async def test_two_users_in_one_process(home: Path) -> None:
     async with embedded(home) as first:
         async with embedded(home) as second:
@@ -314,6 +338,7 @@ async def test_two_users_in_one_process(home: Path) -> None:
     assert server(home).state() is State.STOPPED
 
 
+@pytest.mark.usefixtures("used_before")
 async def test_two_processes_share_and_the_last_stops(home: Path) -> None:
     async with user(home) as first, user(home) as second:
         running = pid(home)
@@ -326,6 +351,7 @@ async def test_two_processes_share_and_the_last_stops(home: Path) -> None:
         assert Shared(home).users() == []
 
 
+@pytest.mark.usefixtures("used_before")
 async def test_the_first_is_killed_and_the_last_stops_the_server(home: Path) -> None:
     async with user(home) as first, user(home) as second:
         running = pid(home)
@@ -338,6 +364,7 @@ async def test_the_first_is_killed_and_the_last_stops_the_server(home: Path) -> 
         assert server(home).state() is State.STOPPED
 
 
+@pytest.mark.usefixtures("used_before")
 async def test_all_are_killed_and_the_next_adopts_and_stops_the_server(home: Path) -> None:
     async with user(home) as first, user(home) as second:
         running = pid(home)
@@ -372,6 +399,7 @@ async def test_many_first_users_at_once_start_one_server(home: Path) -> None:
     assert (home / "server.log").read_text().count("ready to accept connections") == 1
 
 
+@pytest.mark.usefixtures("used_before")
 async def test_users_that_come_and_go_at_once_always_find_a_server(home: Path) -> None:
     async def use() -> None:
         for _ in range(6):
@@ -384,6 +412,7 @@ async def test_users_that_come_and_go_at_once_always_find_a_server(home: Path) -
     assert server(home).state() is State.STOPPED
 
 
+@pytest.mark.usefixtures("used_before")
 async def test_a_forked_child_that_did_not_join_keeps_neither_the_server_nor_the_locks(home: Path) -> None:
     async with user(home, "--fork") as first:
         child = first.facts["child"]
@@ -414,6 +443,7 @@ async def test_a_user_killed_in_the_middle_of_initdb(home: Path) -> None:
         assert list(home.glob("data.new.*")) == []
 
 
+@pytest.mark.usefixtures("used_before")
 async def test_a_half_finished_initdb_is_thrown_away(home: Path) -> None:
     async with embedded(home):
         pass
@@ -440,6 +470,7 @@ async def test_a_cancelled_start_leaves_nothing_behind(home: Path) -> None:
         assert await fetch(facts, "select 1") == 1
 
 
+@pytest.mark.usefixtures("used_before")
 async def test_a_cancelled_user_stops_the_server(home: Path) -> None:
     used = asyncio.Event()
 
@@ -457,6 +488,7 @@ async def test_a_cancelled_user_stops_the_server(home: Path) -> None:
 
 
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGQUIT])
+@pytest.mark.usefixtures("used_before")
 async def test_a_server_that_crashed_starts_again_with_what_was_committed(home: Path, how: signal.Signals) -> None:
     async with embedded(home) as facts:
         await fetch(facts, "create table t as select generate_series(1, 1000)")
@@ -466,6 +498,7 @@ async def test_a_server_that_crashed_starts_again_with_what_was_committed(home: 
     assert server(home).state() is State.STOPPED
 
 
+@pytest.mark.usefixtures("used_before")
 async def test_a_stale_pid_file_whose_pid_is_somebody_else_now(home: Path) -> None:
     async with embedded(home):
         content = (home / "data" / "postmaster.pid").read_text()
@@ -481,6 +514,7 @@ async def test_a_stale_pid_file_whose_pid_is_somebody_else_now(home: Path) -> No
             other.kill()
 
 
+@pytest.mark.usefixtures("used_before")
 async def test_a_server_started_by_hand_on_the_data_is_not_touched(home: Path) -> None:
     async with embedded(home):
         pass
@@ -503,6 +537,7 @@ async def test_a_server_started_by_hand_on_the_data_is_not_touched(home: Path) -
             other.send_signal(signal.SIGINT)
 
 
+@pytest.mark.usefixtures("used_before")
 async def test_a_server_that_is_shutting_down_is_waited_for_and_started_again(home: Path) -> None:
     async with user(home) as first:
         running = pid(home)
@@ -533,6 +568,7 @@ async def test_a_server_that_does_not_start_tells_why_and_the_next_may_do_better
         assert await fetch(facts, "select 1") == 1
 
 
+@pytest.mark.usefixtures("used_before")
 async def test_a_server_that_nobody_sees_start_or_stop_is_told_about_and_left_alone(home: Path) -> None:
     async with embedded(home):
         pass
@@ -547,6 +583,7 @@ async def test_a_server_that_nobody_sees_start_or_stop_is_told_about_and_left_al
         assert await fetch(facts, "select 1") == 1
 
 
+@pytest.mark.usefixtures("used_before")
 async def test_a_frozen_server_is_stopped_by_force(home: Path) -> None:
     async with embedded(home, stop_timeout=0.2):
         os.kill(pid(home), signal.SIGSTOP)
@@ -601,6 +638,7 @@ async def refused(home: Path, match: str, **options: object) -> None:
     assert str(home) in str(caught.value)
 
 
+@pytest.mark.usefixtures("used_before")
 async def test_data_of_another_version_is_left_alone(home: Path) -> None:
     async with embedded(home):
         pass
@@ -643,6 +681,7 @@ async def test_a_directory_that_everybody_may_write_to(home: Path) -> None:
     assert mode(home) == 0o777
 
 
+@pytest.mark.usefixtures("used_before")
 async def test_a_password_file_that_others_can_read(home: Path) -> None:
     async with embedded(home):
         pass
@@ -651,6 +690,7 @@ async def test_a_password_file_that_others_can_read(home: Path) -> None:
     assert mode(home / "password") == 0o644
 
 
+@pytest.mark.usefixtures("used_before")
 async def test_a_password_file_that_is_gone_or_empty(home: Path) -> None:
     async with embedded(home):
         pass
@@ -758,7 +798,7 @@ def test_a_copy_that_fails_leaves_nothing(open_directory: Path, monkeypatch: pyt
     assert list((open_directory / "cache").iterdir()) == []
 
 
-@pytest.mark.timeout(120)
+@pytest.mark.usefixtures("used_before")
 async def test_a_server_that_was_killed_is_started_again_while_its_app_runs(home: Path) -> None:
     seen: list[int] = []
 
@@ -782,7 +822,7 @@ async def test_a_server_that_was_killed_is_started_again_while_its_app_runs(home
         await eventually(lambda: 2 in seen, deadline=60)
 
 
-@pytest.mark.timeout(120)
+@pytest.mark.usefixtures("used_before")
 async def test_a_hundred_subscribers_start(home: Path) -> None:
     def handler(number: int) -> Any:
         @subscriber(f"q{number}")

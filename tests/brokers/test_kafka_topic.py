@@ -195,7 +195,7 @@ async def test_a_pattern_never_reads_its_own_dead_letters(kafka: Kafka) -> None:
 async def test_a_pattern_that_matches_nothing_yet_waits_for_topics(kafka: Kafka) -> None:
     prefix = new_name("p")
     source = Topic(prefix, pattern=f"{prefix}-.*", start="latest")
-    async with member(kafka, source, broker=broker_of(kafka, metadata_age=0.3, connect_timeout=3600.0)) as one:
+    async with member(kafka, source, broker=broker_of(kafka, metadata_age=0.3, connect_timeout=600.0)) as one:
         await kafka.create_topic(f"{prefix}-a", 2)
         await fill(kafka, f"{prefix}-a", [b"first"])
         assert [d.body for d in await one.take(1)] == [b"first"]

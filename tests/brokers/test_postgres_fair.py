@@ -61,13 +61,13 @@ async def test_a_backlog_of_one_key_does_not_delay_the_others(database: Postgres
 @FORMS
 async def test_messages_of_an_idle_fair_queue_arrive_at_once(database: Postgres, form: str) -> None:
     """Although its turns are noted once per poll only."""
-    async with kit(database, form=form, poll=3600.0) as on:
+    async with kit(database, form=form, poll=60.0) as on:
         source = await on.open("q", source=Queue("q", fair=True))
         for number in range(30):
             waiting = asyncio.create_task(fetch(source, 1))
             await asyncio.sleep(0.01)
             await on.publish("q", b"%d" % number, key=random.choice("abc"))
-            (delivery,) = await waiting
+            (delivery,) = await asyncio.wait_for(waiting, 30)  # before the poll
             assert delivery.body == b"%d" % number
             await ack(source, [delivery])
 

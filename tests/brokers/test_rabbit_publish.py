@@ -375,7 +375,7 @@ async def test_what_waits_to_be_sent_is_answered_when_the_connection_closes(rabb
 
 
 async def test_an_alarm_is_seen_bounded_and_survived(own_rabbit: OwnRabbit, transport: TransportName) -> None:
-    options = {"transport": transport, "blocked_timeout": 0.5, "publish_timeout": 3600.0}
+    options = {"transport": transport, "blocked_timeout": 0.5, "publish_timeout": 600.0}
     async with connected(own_rabbit.facts, **options) as connection, member(connection, "orders") as taker:
         assert await send(connection, outgoing("orders", b"before")) == [None]
         await asyncio.to_thread(own_rabbit.alarm, True)
