@@ -65,9 +65,14 @@ async def test_those_without_a_permit_stand_by(on: Kit) -> None:
     busy = second if idle is first else first
     await abandon(busy)
     await busy._shards.close()  # type: ignore[union-attr]
-    await on.sql.execute("update streamfw.member set until = '-infinity' where permits = 1")
-    idle.wake(rescan=True)
-    await eventually(lambda: _counts(rest) == [1])
+
+    async def taken_over() -> bool:
+        # Repeated, because the server may still finish a renewal that the dead member had sent.
+        await on.sql.execute("update streamfw.member set until = '-infinity' where token = $1", busy._shards.token)
+        idle.wake(rescan=True)
+        return _counts(rest) == [1]
+
+    await eventually(taken_over, 20)  # before the lease would end by itself
 
 
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
@@ -92,7 +97,6 @@ async def test_several_limits_are_shared_in_proportion(on: Kit) -> None:
     assert [gate.count for gate in one._gates] == [2, 50]
 
 
-@pytest.mark.timeout(60)
 async def test_a_rate_over_several_apps(database: Postgres) -> None:
     begun: list[float] = []
 
