@@ -45,9 +45,9 @@ class Scenario:
 
     # -- waiting
 
-    async def _reaches(self, condition, tick=_TICK):
+    async def _reaches(self, condition, tick=_TICK, patience=1):
         idle, progress = 0.0, None
-        while idle < self._patience:
+        while idle < patience * self._patience:
             if self.ledger.of("crashed"):
                 raise _Abandoned
             if time.monotonic() - self._asked > 1:
@@ -60,8 +60,8 @@ class Scenario:
             idle = idle + tick if progress == before else 0.0
         return False
 
-    async def _until(self, what, condition, tick=_TICK):
-        if not await self._reaches(condition, tick):
+    async def _until(self, what, condition, tick=_TICK, patience=1):
+        if not await self._reaches(condition, tick, patience):
             self.ledger.note("stuck", text=f"waiting for {what}")
             raise _Abandoned
 
@@ -131,7 +131,8 @@ class Scenario:
     async def _adopt(self, replica):
         self._stack.push_async_callback(replica.close)
         self._replicas.append(replica)
-        await self._until(f"the start of {replica.name}", lambda: replica.started)
+        # A new replication slot waits for the open transactions of all cases.
+        await self._until(f"the start of {replica.name}", lambda: replica.started, patience=4)
         return replica
 
     async def _stop(self, replica):

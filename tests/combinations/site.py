@@ -19,6 +19,7 @@ _SETTINGS = {
     "max_wal_senders": "150",
     "max_replication_slots": "150",
     "scram_iterations": "1",  # a login would be the largest cost of a case
+    "max_locks_per_transaction": "16",
     "autovacuum": "off",
     "jit": "off",
 }
