@@ -24,7 +24,6 @@ from .oracle import PER, RATE, RUNNING
 SHORT, LONG = 3.0, 600.0  # leases that the scenario lets end, and those that no load may end
 OPEN = 0.5  # seconds that a slow transaction stays open
 WEB, VICTIM = "web", "victim"  # the app that only publishes, and the replica that is killed
-_LIMITS = {"none": None, "running": Limit(RUNNING), "rate": Limit(RATE, per=PER), "key": Limit(1, by="key")}
 _TRACES = TracerProvider(shutdown_on_exit=False)
 
 
@@ -104,6 +103,10 @@ class Service:
             return Inbox(store, keep=timedelta(seconds=1))
         return Inbox(store, case.inbox, lease=self._lease)
 
+    def _limit(self):
+        rate = Limit(RATE, per=PER, store="db" if self.case.source in ("rabbit", "stream") else None)
+        return {"running": Limit(RUNNING), "rate": rate, "key": Limit(1, by="key")}.get(self.case.limit)
+
     def _outbox(self):
         if not self.case.relayed or self.role == LATE:
             return None
@@ -141,7 +144,7 @@ class Service:
         self.handler = self.app.subscriber(
             self._source(self.name),
             batch=Batch(3, wait=0.02) if case.handler == "batch" else None,
-            limit=_LIMITS[case.limit] if self.role == MAIN else None,
+            limit=self._limit() if self.role == MAIN else None,
             middleware=inbox + tracked,
             **options,
         )(self._handler(case.handler, case.in_sql))

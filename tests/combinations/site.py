@@ -65,7 +65,7 @@ async def _make_template(server):
 def databases_of(case):
     """Return the names of the case's brokers on Postgres. Each has a database."""
     apart = case.transaction == "store" or case.outbox != "none"
-    stores = case.inbox != "none" or case.neighbours == "app" or case.source == "stream"
+    stores = case.inbox != "none" or case.neighbours == "app" or case.source == "stream" or case.limit == "rate"
     needed = {"default": case.on_postgres, "db": apart or (stores and not case.on_postgres)}
     return [name for name, yes in {**needed, "marks": case.marks == "other"}.items() if yes]
 
