@@ -91,7 +91,8 @@ class Sharing:
             copied = min((one.since for one in others if one.since is not None), default=None)
         first = queue_to(self._common, owners[0] if owners else origin)
         # Rows in the other queues will be adopted behind those in the first one, so new rows go behind them.
-        queues = sorted((queue_to(self._common, one) for one in (origin, *owners)), key=first.__eq__)
+        queues = [queue_to(self._common, origin), *(queue_to(self._common, one) for one in owners)]
+        queues.sort(key=first.__eq__)
         return next((queue for queue in queues if queue in filled), HERE if mine else first), copied
 
     async def hand_over(self, rows: Sequence[tuple[Message, str]]) -> None:

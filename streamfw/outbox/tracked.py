@@ -137,8 +137,8 @@ class Tracked(Component):
         if use.publishes and not self._names:
             yield "as publish middleware it needs the names to track: Tracked('db', ['orders'])"
         yield from (wrong := list(alias_mistakes(self._aliases)))
-        for name, one in use.brokers.items() if use.publishes and not wrong else ():
-            target, address = self._targets[name], target_of(one, self._app_name)
+        for name, broker in use.brokers.items() if use.publishes and not wrong else ():
+            target, address = self._targets[name], target_of(broker, self._app_name)
             target.sender = KnownRelay(self._app_name, address, spelt(self._aliases))
             target.stored_as = msgspec.json.encode((name, self._app_name, address)).decode()
         groups: dict[tuple[str, str], str] = {}
