@@ -16,8 +16,8 @@ events = SyncApp(App())
 def take(request: HttpRequest) -> JsonResponse:
     """Store the order and publish its id in one transaction: both happen, or neither.
 
-    On a broker other than Postgres, publish after the commit, with
-    ``transaction.on_commit(lambda: events.publish("orders", order.id))``.
+    For Kafka or RabbitMQ, add this database as the broker ``db``. Then use ``App(outbox=Outbox("db", relay=False))``
+    here, and ``outbox="db"`` in the worker.
     """
     with transaction.atomic():
         order = Order.objects.create(item=request.POST["item"])
