@@ -6,12 +6,14 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Generic, TypeVar, cast
 
 from streamfw.broker import Connection, Delivery, Source, Subscription, UnitOfWork
 from streamfw.build.built import BuiltSubscriber
 from streamfw.codec import KeyedDecoder
 from streamfw.errors import PartialFailure, PublishError
+from streamfw.memory.broker import MemoryConnection
 from streamfw.message import ORIGIN_GROUP, Message, MessageBatch, Outgoing
 from streamfw.middleware import Call
 from streamfw.outcome import ACK, SETTLED, Ack, Outcome, Policy, Release
@@ -21,6 +23,7 @@ from ._memory import StandInConnection
 __all__ = ["Entry", "Outbox", "Published", "Received", "Watched"]
 
 T_co = TypeVar("T_co", covariant=True)
+Publish = Callable[..., Awaitable[Sequence[PublishError | None]]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,23 +242,23 @@ class Outbox:
 
     def watch(self, broker: str, connection: Connection) -> None:
         """Record everything published on `connection` from now on."""
-        publish = connection.publish
 
-        async def publish_watched(messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
+        async def watched(publish: Publish, messages: Sequence[Outgoing], *more: str) -> Sequence[PublishError | None]:
             for message in messages:
                 self._sending(broker, message)
             self.under_way += 1
             answers: Sequence[PublishError | BaseException | None] = [asyncio.CancelledError()] * len(messages)
             try:
-                answers = given = await publish(messages)
+                answers = given = await publish(messages, *more)
                 return given
             finally:
                 self.under_way -= 1
                 for index, message in enumerate(messages):
                     self._answered(broker, message, not answers or answers[index] is None)
 
-        watched: Callable[[Sequence[Outgoing]], Awaitable[Sequence[PublishError | None]]] = publish_watched
-        vars(connection)["publish"] = watched
+        vars(connection)["publish"] = partial(watched, connection.publish)
+        if type(connection).emit is not Connection.emit:  # the default publishes
+            vars(connection)["emit"] = partial(watched, connection.emit)
         if not isinstance(connection, StandInConnection):  # its transactions publish with `connection.publish`
             self._watch_transactions(broker, connection)
 
@@ -276,6 +279,9 @@ class Outbox:
             return source
 
         vars(connection)["open"] = open_watched
+        if not isinstance(connection, MemoryConnection):  # its transactions publish with `connection.publish`
+            transaction = connection.transaction
+            vars(connection)["transaction"] = lambda: self._noting(broker, transaction())
 
     @asynccontextmanager
     async def _noting(self, broker: str, entered: AbstractAsyncContextManager[UnitOfWork]) -> AsyncIterator[UnitOfWork]:
@@ -285,11 +291,11 @@ class Outbox:
             yield unit
 
     def _note_with_commit(self, broker: str, unit: UnitOfWork) -> None:
-        publish, finish = unit.publish, unit.finish
+        finish = unit.finish
         accepted: list[Outgoing] = []
 
-        async def publish_watched(messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
-            answers = await publish(messages)
+        async def watched(publish: Publish, messages: Sequence[Outgoing], *more: str) -> Sequence[PublishError | None]:
+            answers = await publish(messages, *more)
             accepted.extend(m for index, m in enumerate(messages) if not answers or answers[index] is None)
             return answers
 
@@ -304,7 +310,9 @@ class Outbox:
                 for message in accepted:
                     self._answered(broker, message, committed)
 
-        vars(unit).update(publish=publish_watched, finish=finish_watched)
+        vars(unit).update(publish=partial(watched, unit.publish), finish=finish_watched)
+        if type(unit).emit is not UnitOfWork.emit:
+            vars(unit)["emit"] = partial(watched, unit.emit)
 
     def _answered(self, broker: str, message: Outgoing, accepted: bool) -> None:
         if not accepted:
