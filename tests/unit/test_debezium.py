@@ -80,7 +80,7 @@ def test_every_operation(form: str) -> None:
 
 @pytest.mark.parametrize("form", ["plain", "schema"])
 def test_values_of_many_types(form: str) -> None:
-    decode = DebeziumEnvelope().decoder(Change[Everything])
+    decode = DebeziumEnvelope(columns={"ts3": "timestamp(3)"} if form == "plain" else {}).decoder(Change[Everything])
     found = [json.loads(body) for body in bodies(f"{form}.public.evt_types")]
     whole = next(one for one in found if (one.get("payload", one)["after"] or {}).get("e"))
     change = decode(json.dumps(whole).encode())
@@ -88,8 +88,8 @@ def test_values_of_many_types(form: str) -> None:
     assert row == Everything(
         id=row.id,
         n=Decimal("12345678901234567890.123456789"),
-        ts=dt.datetime(2024, 2, 29, 12, 34, 56, 789_012, dt.UTC),
-        ts3=dt.datetime(2024, 2, 29, 12, 34, 56, 789_000, dt.UTC),
+        ts=dt.datetime(2024, 2, 29, 12, 34, 56, 789_012),
+        ts3=dt.datetime(2024, 2, 29, 12, 34, 56, 789_000),
         tstz=dt.datetime(2024, 2, 29, 9, 34, 56, 789_012, dt.UTC),
         d=dt.date(2024, 2, 29),
         t=dt.time(23, 59, 59, 999_999),

@@ -1,0 +1,103 @@
+"""`DebeziumEnvelope` without a schema: the value, or an error that names the declaration."""
+
+import dataclasses
+import datetime as dt
+import json
+
+import pydantic
+import pytest
+
+from streamfw import App, Batch, subscriber
+from streamfw.change import Change
+from streamfw.debezium import DebeziumEnvelope
+from streamfw.testing import TestApp
+
+
+def event(op, **rows):
+    return json.dumps({"op": op, "source": {"schema": "public", "table": "orders"}, **rows}).encode()
+
+
+def read(value, hint, **columns):
+    row = dataclasses.make_dataclass("Row", [("v", hint)])
+    return DebeziumEnvelope(columns=columns).decoder(row)(event("c", after={"v": value})).v
+
+
+@pytest.mark.parametrize(
+    ("value", "declared", "expected"),
+    [
+        (253402214400000, "timestamp(3)", dt.datetime(9999, 12, 31)),
+        (31536000000000, "TIMESTAMP without time zone", dt.datetime(1971, 1, 1)),
+        (31536000000, "timestamp(3) with time zone", dt.datetime(1971, 1, 1, tzinfo=dt.UTC)),
+        (43200000, "time(3)", dt.time(12)),
+        ("AeJA", "numeric(12, 2)", "1234.56"),
+        ("/h3G", "money", "-1234.50"),
+        ("AIA=", "decimal(5)", "128"),
+        ("eBay", "text", "eBay"),
+    ],
+)
+def test_an_ambiguous_value_needs_its_type(value, declared, expected):
+    with pytest.raises(ValueError, match=r"column 'v': .*DebeziumEnvelope\(columns=\{'v': "):
+        read(value, type(expected))
+    assert read(value, type(expected), v=declared) == expected
+
+
+def test_other_values_need_none():
+    assert read(60_000_000, dt.timedelta) == dt.timedelta(minutes=1)
+    assert read(1709210096000000, pydantic.NaiveDatetime) == dt.datetime(2024, 2, 29, 12, 34, 56)
+    for text in ("milk", "Anna", "PAID", "2026", "McDonald", "+49301234567", "", "tea"):
+        assert read(text, str) == text
+
+
+@pytest.mark.parametrize("name", ["v", '"v"', "orders.v", "public.orders.v", '"public"."orders"."v"'])
+def test_spellings_of_a_column(name):
+    assert read(1000, dt.time, **{name: "time(3)"}) == dt.time(0, 0, 1)
+
+
+@pytest.mark.parametrize(
+    ("columns", "error"),
+    [
+        ({"vv": "date"}, "'vv', which 'public.orders' lacks; did you mean 'v'"),
+        ({"ordrs.v": "date"}, "names table 'ordrs', and the event is from 'public.orders'"),
+        ({"shop.orders.v": "date"}, "names table 'shop.orders'"),
+        ({"orders.v": "date", "items.w": "date"}, "give each table its own codec"),
+        ({"orders.v": "date", "v": "date"}, "declared twice"),
+        ({"orders.": "date"}, "is none of column"),
+        ({"v": "timestmp"}, "did you mean 'timestamp'"),
+    ],
+)
+def test_no_declaration_is_ignored(columns, error):
+    with pytest.raises(ValueError, match=error):
+        read(1, int, **columns)
+
+
+def test_a_declared_identity_decides_about_the_old_row():
+    def before(identity, row):
+        return DebeziumEnvelope(replica_identity=identity).decoder(Change)(event("d", before=row), '{"id":1}').before
+
+    assert before("default", {"id": 1, "state": "new"}) is None
+    assert before("full", {"id": 1, "state": ""}) == {"id": 1, "state": ""}
+    assert before(None, {"id": 1, "item": "", "state": "new"}) is None
+
+
+class Order(pydantic.BaseModel):
+    id: int
+    item: str
+
+
+async def test_the_key_comes_from_the_message():
+    seen = []
+
+    @subscriber("orders", codec=DebeziumEnvelope())
+    async def one(change: Change[Order] | None) -> None:
+        seen.append(change)
+
+    @subscriber("orders", codec=DebeziumEnvelope(), batch=Batch(5), group="many")
+    async def many(changes: list[Change[Order] | None]) -> None:
+        seen.extend(changes)
+
+    async with TestApp(App(one, many)) as tb:
+        await tb.publish("orders", event("c", after={"id": 0, "item": "tea"}), key='{"id":0}')
+        await tb.publish("orders", event("d", before={"id": 0, "item": ""}), key='{"id":0}')
+        await tb.settle()
+        seen += [received.value for received in tb.received(one)]
+    assert [(change.key, change.before) for change in seen] == [({"id": 0}, None)] * 6
