@@ -9,23 +9,37 @@ log, and again after a failure. One that changes a primary key can so follow the
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+import logging
+import re
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Final, get_args
 
+import msgspec
+
 from streamfw.app import App
-from streamfw.broker import Broker
+from streamfw.broker import Broker, Health
+from streamfw.brokerkit.option_errors import WrongOptions
+from streamfw.brokerkit.trouble import Trouble
+from streamfw.component import Component, RunningApp
 from streamfw.declaration import Batch
-from streamfw.errors import PublishError, Rejected
-from streamfw.message import NO_HEADERS, TOMBSTONE, Headers, Message, Outgoing
+from streamfw.errors import BrokerError, PublishError, Rejected
+from streamfw.message import TOMBSTONE, Message, Outgoing
 from streamfw.outcome import Backoff, DeadLetter, Outcome, Retry
 
 from .broker import PostgresBroker, migrate
 from .connection import PostgresConnection
-from .envelopes import Envelope, MessagesOfTable
+from .envelopes.catalog import read_facts
+from .envelopes.debezium import DebeziumForm, DebeziumOptions
+from .envelopes.forms import Envelope, Form, PlainForms
+from .sessions.dedicated import DedicatedConnection
 from .wal.change import Wal
+from .wal.pgoutput import Relation
+from .wal.values import SESSION
 
-__all__ = ["Envelope", "capture", "create_missing"]
+__all__ = ["DebeziumOptions", "Envelope", "capture", "create_missing"]
 
+log = logging.getLogger("streamfw.postgres")
+_MOST_FORMS: Final = 100  # per table; each connection and shard describes it again
 _TARGET: Final = "target"
 
 
@@ -41,6 +55,8 @@ def capture(
     batch: int = 500,
     publication: str | None = None,
     shards: int = 1,
+    reselect: bool | None = None,
+    debezium: DebeziumOptions | None = None,
 ) -> App:
     """Return an app that sends the changes of `tables` from `source`, on Postgres, to `target`.
 
@@ -54,53 +70,145 @@ def capture(
     - `batch`: how many changes are sent together.
     - `publication`: a publication of your own, for some rows or columns.
     - `shards`: how many processes can send at the same time; see `Wal`.
+    - `reselect`: read large values that an update has left unchanged from the table (default: only for ``row``).
+    - `debezium`: the options of that envelope.
 
     Raises `ValueError` for wrong options.
     """
-    if envelope not in get_args(Envelope):
-        raise ValueError(f"envelope={envelope!r}: one of {', '.join(get_args(Envelope))} is needed")
-    if not tables or isinstance(tables, str):
-        raise ValueError(f"tables={tables!r}: a list of names is needed")
-    try:
-        name.format(table="orders")
-    except (KeyError, IndexError, ValueError) as error:
-        raise ValueError(f"name={name!r}: text with {{table}} is needed, such as 'shop.{{table}}'") from error
+    if mistakes := [*_name_mistakes(tables, name, group), *_option_mistakes(envelope, snapshot, batch, debezium)]:
+        raise WrongOptions(mistakes)
     app = App(name=group, brokers={"default": source, _TARGET: target})  # type: ignore[dict-item]
+    options = debezium or DebeziumOptions()
+    prefix = options.prefix or name.partition("{")[0].rstrip(".").removesuffix(".public") or group
+    sender = _Sender(app, envelope, msgspec.structs.replace(options, prefix=prefix))
+    app.add_component(sender)
     for table in tables:
-        wal = Wal(table, snapshot=snapshot, slot=f"streamfw_{group}", publication=publication, shards=shards)
+        wal = Wal(
+            table,
+            snapshot=snapshot,
+            slot=f"streamfw_{group}",
+            publication=publication,
+            shards=shards,
+            reselect=envelope == "row" if reselect is None else reselect,
+            skip_other_tables=publication is not None,
+        )
+        if mistakes := wal.mistakes():
+            raise WrongOptions(mistakes)
         mark = app.subscriber(wal, batch=Batch(batch), ordered_by="partition", backoff=Backoff(first=0.1, max=30.0))
-        mark(_sender(app, table, name.format(table=table), envelope))
+        mark(sender.handler(table, name.format(table=table)))
     return app
 
 
-def _sender(
-    app: App, table: str, target: str, envelope: Envelope
-) -> Callable[[list[Message]], Awaitable[list[Outcome | None]]]:
-    """Return the handler for the changes of one table. `target`: what it publishes to."""
-    messages_of = MessagesOfTable(envelope).of
+def _name_mistakes(tables: Sequence[str], name: str, group: str) -> Iterator[str]:
+    if not tables or isinstance(tables, str):
+        yield f"tables={tables!r}: a list of names is needed"
+    elif len({str(table).removeprefix("public.") for table in tables}) < len(tables):
+        yield f"tables={tables!r}: a table is named twice"
+    try:
+        named = name.format(table="orders")
+    except (LookupError, ValueError, AttributeError, TypeError):
+        named = ""
+    if not named:
+        yield f"name={name!r}: text with {{table}} is needed, such as 'shop.{{table}}'"
+    if not re.fullmatch("[a-z0-9_]{1,54}", group):
+        yield f"group={group!r}: up to 54 lower case letters, digits and underscores are needed, for the slot's name"
 
-    async def send(changes: list[Message]) -> list[Outcome | None]:
-        tombstones = app.build().brokers[_TARGET].capabilities.tombstones
+
+def _option_mistakes(envelope: str, snapshot: object, batch: int, debezium: DebeziumOptions | None) -> Iterator[str]:
+    if envelope not in get_args(Envelope):
+        yield f"envelope={envelope!r}: one of {', '.join(get_args(Envelope))} is needed"
+    if isinstance(snapshot, str):
+        yield f"snapshot={snapshot!r}: True or False is needed"
+    if not isinstance(batch, int) or batch < 1:
+        yield f"batch={batch!r}: at least 1 change is needed"
+    if debezium is not None:
+        if envelope != "debezium":
+            yield f"debezium: these options need envelope='debezium', not {envelope!r}"
+        try:
+            msgspec.convert(msgspec.structs.asdict(debezium), DebeziumOptions)
+        except (TypeError, msgspec.ValidationError) as error:
+            yield f"debezium={debezium!r}: valid DebeziumOptions are needed: {error}"
+
+
+class _Sender(Component):
+    """Makes the handlers, and is unhealthy while one of them cannot send."""
+
+    name = "capture"
+    _catalog: DedicatedConnection
+    _tombstones: bool
+
+    def __init__(self, app: App, envelope: Envelope, options: DebeziumOptions) -> None:
+        self._app, self._envelope, self._options = app, envelope, options
+        self._troubles: list[Trouble] = []
+        self._warned: set[tuple[str, ...]] = set()
+
+    async def begin(self, app: RunningApp) -> None:
+        self._tombstones = self._app.build().brokers[_TARGET].capabilities.tombstones
+        source = app.connection()
+        if isinstance(source, PostgresConnection):  # it connects at its first use, and is closed with the source
+            self._catalog = source.dedicated("describing captured tables", session=dict(SESSION))
+
+    def health(self) -> Health:
+        return next((Health(False, one.text) for one in self._troubles if one.text), Health(True))
+
+    def handler(self, table: str, target: str) -> Callable[[list[Message]], Awaitable[list[Outcome | None] | None]]:
+        """Return the handler for the changes of one table. `target`: the name that it publishes to."""
+        trouble = Trouble(log, f"sending the changes of {table!r} to {target!r}")
+        self._troubles.append(trouble)
+        forms: dict[Relation, Form] = {}
+
+        async def send(changes: list[Message]) -> list[Outcome | None] | None:
+            try:
+                messages, ends, dead = await self._encoded(changes, target, forms)
+                answers = await self._app.forward(messages, broker=_TARGET, ordered=True)
+            except BrokerError as error:
+                trouble.failed(error)
+                raise Retry from error
+            errors = list(filter(None, answers))
+            if errors and not isinstance(errors[0], Rejected):
+                trouble.failed(errors[0])
+            else:
+                trouble.worked()
+            return _outcomes(answers, ends, dead) if errors or dead else None
+
+        send.__name__ = send.__qualname__ = f"capture_{table.replace('.', '_')}"
+        return send
+
+    async def _encoded(
+        self, changes: list[Message], target: str, forms: dict[Relation, Form]
+    ) -> tuple[list[Outgoing], list[int], dict[int, DeadLetter]]:
+        """Return the messages, the end of each change in them, and the changes that cannot be encoded."""
         messages: list[Outgoing] = []
-        ends = []  # where the messages of each change end
+        ends: list[int] = []
+        dead: dict[int, DeadLetter] = {}
+        if len(forms) > _MOST_FORMS:
+            forms.clear()
         for change in changes:
-            for place, (key, body, headers) in enumerate(messages_of(change.body, change)):
-                if body is not TOMBSTONE or tombstones or envelope == "row":
-                    messages.append(
-                        Outgoing(
-                            name=target,
-                            body=b"null" if body is TOMBSTONE and not tombstones else body,
-                            # Each message needs an id of its own.
-                            message_id=f"{change.message_id}.{place}" if place else change.message_id,
-                            key=key,
-                            headers=Headers(headers) if headers else NO_HEADERS,
-                        )
-                    )
+            row = change.body
+            if (form := forms.get(row.relation)) is None:
+                form = forms[row.relation] = await self._form(row.relation)
+            try:
+                parts = form(row, change)
+            except Exception as error:  # another try would fail too, and hold up the table
+                parts, dead[len(ends)] = (), DeadLetter(f"the change cannot be encoded: {error!r}")
+            for place, (key, body, headers) in enumerate(parts):
+                if body is TOMBSTONE and not self._tombstones:
+                    continue
+                identity = f"{change.message_id}.{place}" if place else change.message_id
+                messages.append(Outgoing(name=target, body=body, message_id=identity, key=key, headers=headers))
             ends.append(len(messages))
-        return _outcomes(await app.forward(messages, broker=_TARGET, ordered=True), ends)
+        return messages, ends, dead
 
-    send.__name__ = send.__qualname__ = f"capture_{table.replace('.', '_')}"
-    return send
+    async def _form(self, relation: Relation) -> Form:
+        if self._envelope != "debezium":
+            plain = PlainForms(relation, self._tombstones)
+            return {"change": plain.change, "row": plain.row, "cloudevents": plain.cloudevent}[self._envelope]
+        form = DebeziumForm(relation, await read_facts(self._catalog, relation), self._options)
+        if form.left_out and (relation.name, *form.left_out) not in self._warned:
+            self._warned.add((relation.name, *form.left_out))
+            text = "columns %s of %r are left out, as by Debezium; unknown_types = true under [debezium] sends them"
+            log.warning(text, form.left_out, relation.name)
+        return form.messages
 
 
 async def create_missing(app: App) -> list[str]:
@@ -115,7 +223,9 @@ async def create_missing(app: App) -> list[str]:
         return [*steps, *await connection.prepare_log([one.subscription for one in built.subscribers])]
 
 
-def _outcomes(answers: Sequence[PublishError | None], ends: Sequence[int]) -> list[Outcome | None]:
+def _outcomes(
+    answers: Sequence[PublishError | None], ends: Sequence[int], dead: Mapping[int, DeadLetter]
+) -> list[Outcome | None]:
     """Return what happens to each change. After one that was not accepted, all are sent again, to keep their order."""
     outcomes: list[Outcome | None] = []
     first, held = 0, False
@@ -126,6 +236,6 @@ def _outcomes(answers: Sequence[PublishError | None], ends: Sequence[int]) -> li
         if held:
             outcomes.append(Retry())
         else:
-            outcomes.append(None if refused is None else DeadLetter(f"{type(refused).__name__}: {refused}"))
+            outcomes.append(DeadLetter(f"{type(refused).__name__}: {refused}") if refused else dead.get(len(outcomes)))
         first = end
     return outcomes

@@ -1,44 +1,53 @@
 """Turns changed rows into what handlers take.
 
 For a `msgspec.Struct`, a function is generated per table and type. It reads the columns one after another, converts
-those that the type has, and creates the object. Everything else goes through values that JSON has, and msgspec converts
-them.
+those that the type has, and creates the object. Everything else goes through `RowType`. Columns that the type
+ignores are never converted.
 """
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable
-from typing import Any, Final, TypeVar, get_args, get_origin
+from datetime import UTC, datetime
+from functools import cached_property
+from typing import Any, Final, TypeVar
 
 import msgspec
 
 from streamfw.annotations import without_none
 from streamfw.change import Change
+from streamfw.codec import JsonCodec
 from streamfw.errors import BrokerRefused
+from streamfw.row_types import RowType, Wanted
 
 from .pgoutput import UNCHANGED, ChangedRow, Relation
-from .values import ColumnType
+from .row_json import RowJson
+from .values import ColumnType, Converter
 
 __all__ = ["PerRelation", "RowDecoder", "as_json", "key_of"]
 
 _LENGTH: Final = struct.Struct("!i").unpack_from
 _TEXT, _NULL, _NEW = 116, 110, 78
 _MOST: Final = 100
-Converter = Callable[[bytes], Any]
 T = TypeVar("T")
 
 
 def as_json(row: ChangedRow) -> bytes:
     """Return a change in JSON, for a dead letter."""
-    return msgspec.json.encode(row.parts())
+    return RowJson.plain(row.relation).change(row)
 
 
 def key_of(row: ChangedRow, image: list[Any] | None = None) -> str | None:
     """Return the text of the columns that identify the row. `image`: the old or the new one (default: after the
     change). None if there are none."""
     data = row.data
-    if image is None and row.relation.key_is_first and (data[5] == _NEW or row.operation == "delete"):
+    if (
+        image is None
+        and row.relation.key_is_first
+        and (data[5] == _NEW or row.operation == "delete")
+        and data[8] == _TEXT
+    ):
         (length,) = _LENGTH(data, 9)  # the usual case, without a look at the other columns
         return str(data[13 : 13 + length], "utf-8")
     old, new = row.images() if image is None else (image, None)
@@ -70,37 +79,77 @@ class RowDecoder:
     """Decodes the changes of one subscriber as `annotation`. Also takes JSON, as tests publish it."""
 
     def __init__(self, annotation: Any) -> None:
-        origin = get_origin(annotation) or annotation
-        self.takes_change = origin is Change
-        self._annotation = annotation
-        self._row_type = (
-            (get_args(annotation) or (dict[str, Any],))[0] if self.takes_change else without_none(annotation)
-        )
-        self._change_type: Any = Change[self._row_type] if self.takes_change else None  # type: ignore[name-defined]
-        self._json = msgspec.json.Decoder(self._change_type if self.takes_change else annotation)
-        self._readers = PerRelation(lambda relation: reader_of(relation, self._row_type))
+        self._annotation, self._row = annotation, RowType(annotation)
+        self.takes_change = self._row.in_change
+        self._readers = PerRelation(lambda relation: reader_of(relation, self._row))
+        self._columns = PerRelation(self._converters)
+
+    @cached_property
+    def _json(self) -> Converter:
+        return JsonCodec().decoder(self._annotation)
 
     def check(self, relation: Relation) -> None:
         """Raise `BrokerRefused` if the table lacks a column that the handler needs."""
         names = {column.name for column in relation.columns}
-        missing = [one.encode_name for one in _fields(self._row_type) if one.required and one.encode_name not in names]
+        missing = [name for name, field in self._row.fields.items() if field.required and name not in names]
         if missing:
             raise BrokerRefused(
-                f"Postgres: table {relation.name!r} has no column {missing[0]!r}, which {self._row_type.__name__} "
+                f"Postgres: table {relation.name!r} has no column {missing[0]!r}, which {self._row.type.__name__} "
                 "needs: give the field a default, or restore the column"
             )
 
     def __call__(self, body: Any) -> Any:
         if not isinstance(body, ChangedRow):
-            return self._json.decode(body)
-        if self.takes_change:
-            return msgspec.convert(body.parts(), self._change_type, strict=False)
-        if body.operation in ("insert", "snapshot"):
-            read = self._readers[body.relation]
-            if read is not None:
-                return read(body.data)
-        after = body.parts()["after"]
-        return msgspec.convert(after, self._row_type, strict=False)
+            return self._json(body)
+        relation = body.relation
+        if not self.takes_change:
+            if body.operation in ("insert", "snapshot") and (read := self._readers[relation]) is not None:
+                try:
+                    return read(body.data)
+                except (ValueError, OverflowError, TypeError):
+                    pass  # the slow path names the column
+            return self._built(relation, body.images()[1])
+        old, new = body.images()
+        key = {
+            column.name: None if value is None or value is UNCHANGED else kind.plain(value)
+            for column, kind, value in zip(relation.columns, relation.types, old or new or (), strict=False)
+            if column.key
+        }
+        return Change(
+            operation=body.operation,
+            table=relation.name,
+            after=self._built(relation, new),
+            before=self._built(relation, old) if old is not None and body.has_old_row else None,
+            key=key,
+            committed_at=datetime.fromtimestamp(body.transaction.committed_at, UTC),
+            lsn=body.transaction.lsn,
+            xid=body.transaction.xid,
+        )
+
+    def _converters(self, relation: Relation) -> list[tuple[int, str, Converter]]:
+        return [
+            (place, column.name, relation.types[place].converter(wanted))
+            for place, column in enumerate(relation.columns)
+            if (wanted := self._row.wanted(column.name)) is not None
+        ]
+
+    def _built(self, relation: Relation, image: list[Any] | None) -> Any:
+        if image is None:
+            return None
+        values = {}
+        for place, name, convert in self._columns[relation]:
+            raw = image[place]
+            if raw is not UNCHANGED:
+                try:
+                    values[name] = None if raw is None else convert(raw)
+                except (ValueError, OverflowError) as error:
+                    raise ValueError(f"column {name!r}: {error}; a str field takes any value") from error
+            elif name in self._row.fields and self._row.fields[name].required:
+                raise ValueError(
+                    f"column {name!r} is large and unchanged, so the log lacks it: give the field a default, or use "
+                    "Wal(reselect=True)"
+                )
+        return self._row.build(values)
 
 
 def _fields(row_type: Any) -> Iterable[msgspec.structs.FieldInfo]:
@@ -109,13 +158,13 @@ def _fields(row_type: Any) -> Iterable[msgspec.structs.FieldInfo]:
     )
 
 
-def reader_of(relation: Relation, row_type: Any) -> Callable[[bytes], Any] | None:
+def reader_of(relation: Relation, row: RowType) -> Callable[[bytes], Any] | None:
     """Generate the function that reads an inserted row. None if the type is no `Struct`."""
-    fields = {one.encode_name: one for one in _fields(row_type)}
-    if not fields:
+    fields = {one.encode_name: one for one in _fields(row.type)}
+    if not fields or row.by_pydantic:
         return None
     lines = ["def read(d):", " p = 8"]
-    names: dict[str, Any] = {"length": _LENGTH, "row_type": row_type, "other": _other}
+    names: dict[str, Any] = {"length": _LENGTH, "row_type": row.type, "other": _other}
     arguments = []
     last = max((place for place, column in enumerate(relation.columns) if column.name in fields), default=-1)
     for place, (column, kind) in enumerate(zip(relation.columns, relation.types, strict=True)):
@@ -126,7 +175,7 @@ def reader_of(relation: Relation, row_type: Any) -> Callable[[bytes], Any] | Non
             lines.append(f" p += 5 + length(d, p + 1)[0] if d[p] == {_TEXT} else 1")
             continue
         arguments.append(f"{field.name}=v{place}")
-        convert, optional = _converter(kind, field.type)
+        convert, optional = _converter(kind, field.type, row.fields[column.name].wanted)
         value = {int: "int(d[a:p])", str: "str(d[a:p], 'utf-8')"}.get(convert, f"c{place}(d[a:p])")
         names[f"c{place}"] = convert
         lines += [
@@ -150,12 +199,14 @@ def _other(kind: int, optional: bool, column: str) -> None:
         raise ValueError(f"column {column!r} is null, and the field does not allow None")
 
 
-def _converter(kind: ColumnType, annotation: Any) -> tuple[Any, bool]:
+def _converter(kind: ColumnType, annotation: Any, wanted: Wanted) -> tuple[Any, bool]:
     """Return the converter for a field, and whether the field may be None. `int` and `str` stand for the obvious
     ones."""
     bare = without_none(annotation)
     optional = bare is not annotation or annotation is Any
+    if bare is kind.python and bare in (int, str):
+        return bare, optional
+    convert = kind.converter(wanted)
     if bare is Any or bare is kind.python:
-        return (bare if bare in (int, str) else kind.exact), optional
-    plain = kind.plain
-    return (lambda raw: msgspec.convert(plain(raw), bare, strict=False)), optional
+        return convert, optional
+    return (lambda raw: msgspec.convert(convert(raw), annotation, strict=False)), optional

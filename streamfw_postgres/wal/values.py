@@ -1,8 +1,8 @@
 """Values of columns: from the server's text to Python.
 
-Each type has two converters. `exact` makes the Python type that people expect. `plain` makes a value that JSON has, for
-dead letters, and for fields of other types, which msgspec converts. The reader's session sets the formats of dates,
-intervals and binary data (`SESSION`).
+`exact` makes the Python type that people expect, and fails for values that Python lacks, such as infinite dates.
+`plain` makes a value that JSON has, for fields of other types, and `json` the JSON itself. Those two take every value.
+The reader's session sets the formats of dates, intervals and binary data (`SESSION`).
 """
 
 from __future__ import annotations
@@ -13,11 +13,29 @@ import uuid
 from base64 import b64encode
 from collections.abc import Callable, Mapping
 from decimal import Decimal
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 import msgspec
 
-__all__ = ["SESSION", "TEXT", "ColumnType", "known_types", "type_of"]
+from streamfw.row_types import Wanted, json_value, number_value
+
+__all__ = [
+    "SESSION",
+    "TEXT",
+    "ColumnType",
+    "Converter",
+    "Writer",
+    "amount",
+    "array_json",
+    "base64_of",
+    "float_json",
+    "hstore",
+    "known_types",
+    "microseconds_of",
+    "text_json",
+    "type_of",
+]
 
 SESSION: Final = {
     "datestyle": "ISO",
@@ -32,17 +50,82 @@ SESSION: Final = {
 _INTERVAL: Final = re.compile(
     r"P(?:(-?\d+)Y)?(?:(-?\d+)M)?(?:(-?\d+)D)?(?:T(?:(-?\d+)H)?(?:(-?\d+)M)?(?:(-?[\d.]+)S)?)?"
 ).fullmatch
+_QUOTED: Final = r'"((?:[^"\\]++|\\.)*+)"'
+_PAIR: Final = re.compile(rf"{_QUOTED}=>(?:{_QUOTED}|NULL)", re.DOTALL)
+_TOKENS: Final = {mark: re.compile(rf"{_QUOTED}|[{{}}]|[^{{}}{mark}]+", re.DOTALL).finditer for mark in ",;"}
+_ESCAPE: Final = re.compile(r"\\(.)", re.DOTALL)
+_encode: Final = msgspec.json.encode
 Converter: TypeAlias = Callable[[bytes], Any]
+Writer: TypeAlias = Callable[[bytes], bytes]
+"""Returns JSON for the server's text."""
 
 
 class ColumnType(msgspec.Struct, frozen=True):
-    """How to read a type. `python`: the type that `exact` returns. `debezium`: the form that Debezium gives it in JSON,
-    if that differs from `plain`."""
+    """The converters of a type. `python`: the type that `exact` returns. `writer`: makes its JSON, if that is not the
+    encoded `plain`. `element`: of an array. `delimiter`: between its values in an array."""
 
     python: Any
     exact: Converter
     plain: Converter
-    debezium: Converter | None = None
+    writer: Writer | None = None
+    element: ColumnType | None = None
+    delimiter: str = ","
+
+    @property
+    def json(self) -> Writer:
+        """The function that makes its JSON."""
+        plain = self.plain
+        return self.writer or (lambda raw: _encode(plain(raw)))
+
+    def converter(self, wanted: Wanted) -> Converter:
+        """Return the converter for a field with these classes."""
+        if self.element is not None:
+            return partial(_array, self.element.converter(wanted - {list}), self.delimiter)
+        if self is _JSON:
+            return lambda raw: json_value(raw, wanted)
+        if str in wanted or not wanted:
+            return self.plain
+        if self.python in wanted:
+            return self.exact
+        if self.python is Decimal:
+            return lambda raw: number_value(str(self.exact(raw)), wanted)
+        return _structure if self is TEXT and wanted & {dict, list} else self.plain
+
+
+def text_json(raw: bytes) -> bytes:
+    """Return the JSON of a text."""
+    return _encode(raw.decode())
+
+
+def float_json(raw: bytes) -> bytes:
+    """Return the JSON of a float. Infinity and NaN are texts."""
+    return _encode(float(raw)) if raw[-1] <= 57 else b'"%b"' % raw  # 57 is "9"
+
+
+def _compact(raw: bytes) -> bytes:
+    """Return JSON on one line, with every digit of its numbers."""
+    try:
+        return msgspec.json.format(raw, indent=-1)
+    except (msgspec.DecodeError, RecursionError):  # the server has validated it
+        return raw
+
+
+def hstore(raw: bytes) -> dict[str, str | None]:
+    """Read an hstore: ``"a"=>"1", "b"=>NULL``."""
+    return {_unescaped(pair[1]): pair[2] and _unescaped(pair[2]) for pair in _PAIR.finditer(raw.decode())}
+
+
+def _structure(raw: bytes) -> Any:
+    """Read an hstore, a vector, or a text that contains JSON."""
+    return hstore(raw) if not raw or _PAIR.match(raw.decode()) else json_value(raw)
+
+
+def amount(raw: bytes) -> Decimal:
+    """Read money, whose text depends on ``lc_monetary``: ``-$1,234.56`` or ``(1.234,56 kr)``. The currency has two
+    decimal places, or none."""
+    sign = "-" if b"-" in raw or b"(" in raw else ""
+    groups = re.findall("[0-9]+", raw.decode())
+    return Decimal(f"{sign}{''.join(groups)}E{-2 if len(groups) > 1 and len(groups[-1]) == 2 else 0}")
 
 
 def _text(raw: bytes) -> str:
@@ -57,7 +140,8 @@ def _binary(raw: bytes) -> bytes:
     return bytes.fromhex(str(raw[2:], "ascii"))  # \x..
 
 
-def _base64(raw: bytes) -> str:
+def base64_of(raw: bytes) -> str:
+    """Return a bytea in Base64."""
     return b64encode(_binary(raw)).decode()
 
 
@@ -92,22 +176,23 @@ def _float_or_text(raw: bytes) -> float | str:
 
 def _interval(raw: bytes) -> dt.timedelta:
     """A month has 30 days and a year 365, as in asyncpg."""
-    return _length(raw, 365, 30)
+    return dt.timedelta(microseconds=microseconds_of(raw, 365, 30))
 
 
-def _length(raw: bytes, year: float, month: float) -> dt.timedelta:
-    """Read an interval such as ``P1Y-2DT3H-4.5S``. Each part may be negative."""
+def microseconds_of(raw: bytes, year: float, month: float) -> int:
+    """Read an interval such as ``P1Y-2DT3H-4.5S``. Each part may be negative. `year`, `month`: their days."""
     found = _INTERVAL(str(raw, "ascii"))
     if found is None:
         raise ValueError(f"{raw!r} is not an interval with an end")
     years, months, days, hours, minutes, seconds = (float(part or 0) for part in found.groups())
-    return dt.timedelta(days=years * year + months * month + days, hours=hours, minutes=minutes, seconds=seconds)
+    whole = (years * year + months * month + days) * 86_400 + hours * 3600 + minutes * 60
+    return int(whole) * 10**6 + round(seconds * 10**6)
 
 
 def _interval_text(raw: bytes) -> Any:
     try:
         return msgspec.to_builtins(_interval(raw))
-    except ValueError:
+    except (ValueError, OverflowError):
         return _text(raw)
 
 
@@ -115,56 +200,39 @@ def _uuid(raw: bytes) -> uuid.UUID:
     return uuid.UUID(str(raw, "ascii"))
 
 
-_EPOCH: Final = dt.datetime(1970, 1, 1)
-_MICROSECOND: Final = dt.timedelta(microseconds=1)
-
-
-def _microseconds(raw: bytes) -> int:
-    """Of a timestamp without time zone."""
-    return (_moment(raw) - _EPOCH) // _MICROSECOND
-
-
-def _days(raw: bytes) -> int:
-    return (_date(raw) - _EPOCH.date()).days
-
-
-def _time_of_day(raw: bytes) -> int:
-    return (dt.datetime.combine(_EPOCH, _time(raw)) - _EPOCH) // _MICROSECOND
-
-
-def _duration(raw: bytes) -> int:
-    """Debezium counts with average months."""
-    return _length(raw, 365.25, 365.25 / 12) // _MICROSECOND
-
-
-TEXT: Final = ColumnType(str, _text, _text)
+TEXT: Final = ColumnType(str, _text, _text, text_json)
 """Also for types that we do not know: enums, ranges, addresses, and types of extensions."""
-_INT: Final = ColumnType(int, int, int)
-_FLOAT: Final = ColumnType(float, float, _float_or_text)
-_JSON: Final = ColumnType(Any, msgspec.json.decode, msgspec.json.decode, _text)
+_INT: Final = ColumnType(int, int, int, bytes)
+_FLOAT: Final = ColumnType(float, float, _float_or_text, float_json)
+_JSON: Final = ColumnType(Any, json_value, json_value, _compact)
 _MOMENT: Final = ColumnType(dt.datetime, _moment, _moment_text)
 
 # By the oid in `pg_type`, which never changes for built-in types. Then the oid of its array.
 _BUILT_IN: Final[tuple[tuple[int, int, ColumnType], ...]] = (
     (16, 1000, ColumnType(bool, _bool, _bool)),
-    (17, 1001, ColumnType(bytes, _binary, _base64)),
+    (17, 1001, ColumnType(bytes, _binary, base64_of)),
     (18, 1002, TEXT),  # "char"
     (19, 1003, TEXT),  # name
     (20, 1016, _INT),  # bigint
     (21, 1005, _INT),  # smallint
+    (22, 1006, TEXT),  # int2vector, whose text is not that of an array
     (23, 1007, _INT),  # integer
     (25, 1009, TEXT),
     (26, 1028, _INT),  # oid
+    (30, 1013, TEXT),  # oidvector
     (114, 199, _JSON),
+    (603, 1020, ColumnType(str, _text, _text, delimiter=";")),  # box
     (700, 1021, _FLOAT),  # real
     (701, 1022, _FLOAT),  # double precision
+    (790, 791, ColumnType(Decimal, amount, _text)),  # money
     (1042, 1014, TEXT),  # character(n)
     (1043, 1015, TEXT),  # varchar(n)
-    (1082, 1182, ColumnType(dt.date, _date, _text, _days)),
-    (1083, 1183, ColumnType(dt.time, _time, _text, _time_of_day)),
-    (1114, 1115, ColumnType(dt.datetime, _moment, _moment_text, _microseconds)),  # timestamp
+    (1082, 1182, ColumnType(dt.date, _date, _text)),
+    (1083, 1183, ColumnType(dt.time, _time, _text)),
+    (1114, 1115, _MOMENT),  # timestamp
     (1184, 1185, _MOMENT),  # timestamptz
-    (1186, 1187, ColumnType(dt.timedelta, _interval, _interval_text, _duration)),
+    (1186, 1187, ColumnType(dt.timedelta, _interval, _interval_text)),
+    (1266, 1270, ColumnType(dt.time, _time, _text)),  # timetz
     (1700, 1231, ColumnType(Decimal, _number, _text)),  # numeric: a text, because a float would lose digits
     (2950, 2951, ColumnType(uuid.UUID, _uuid, _text)),
     (3802, 3807, _JSON),  # jsonb
@@ -173,11 +241,14 @@ _BUILT_IN: Final[tuple[tuple[int, int, ColumnType], ...]] = (
 
 def _array_of(element: ColumnType) -> ColumnType:
     """Return the type of arrays of an element type. They become lists, nested for each dimension."""
+    mark = element.delimiter
+    exact, plain = partial(_array, element.exact, mark), partial(_array, element.plain, mark)
+    return ColumnType(list, exact, plain, array_json(element.json, mark), element, mark)
 
-    def read(convert: Converter) -> Converter:
-        return lambda raw: _array(str(raw, "utf-8"), convert)
 
-    return ColumnType(list, read(element.exact), read(element.plain), read(element.debezium or element.plain))
+def array_json(write: Writer, delimiter: str = ",") -> Writer:
+    """Return the writer for arrays whose elements have this one."""
+    return lambda raw: _encode(_array(lambda one: msgspec.Raw(write(one)), delimiter, raw))
 
 
 def known_types() -> dict[int, ColumnType]:
@@ -196,41 +267,23 @@ def type_of(types: Mapping[int, ColumnType], kind: str, base: int, element: int)
     return TEXT
 
 
-def _array(text: str, convert: Converter) -> list[Any]:
+def _array(convert: Converter, delimiter: str, raw: bytes) -> list[Any]:
     """Read an array as Postgres writes it: ``{1,NULL,"a \\"b\\""}``, or with bounds, ``[0:1]={1,2}``."""
-    at = text.index("{")
-    found, end = _elements(text, at, convert)
-    if end != len(text):
-        raise ValueError(f"{text[:60]!r} is not an array")
-    return found
-
-
-def _elements(text: str, at: int, convert: Converter) -> tuple[list[Any], int]:
-    """Return the elements of the array that begins at a position, and the position behind it."""
-    found: list[Any] = []
-    at += 1
-    while text[at] != "}":
-        if text[at] == "{":
-            inner, at = _elements(text, at, convert)
-            found.append(inner)
-        elif text[at] == '"':
-            value, at = _quoted(text, at + 1)
-            found.append(convert(value.encode()))
+    text = raw.decode()
+    levels: list[list[Any]] = [[]]
+    for token in _TOKENS[delimiter](text, text.index("{") + 1, len(text) - 1):
+        word, quoted = token.group(0, 1)
+        if word == "{":
+            levels.append([])
+        elif word == "}":
+            inner = levels.pop()
+            levels[-1].append(inner)
+        elif quoted is not None:
+            levels[-1].append(convert(_unescaped(quoted).encode()))
         else:
-            end = min(place for place in (text.find(",", at), text.find("}", at)) if place >= 0)
-            value, at = text[at:end], end
-            found.append(None if value == "NULL" else convert(value.encode()))
-        if text[at] == ",":
-            at += 1
-    return found, at + 1
+            levels[-1].append(None if word == "NULL" else convert(word.encode()))
+    return levels[0]
 
 
-def _quoted(text: str, at: int) -> tuple[str, int]:
-    """Return the text until the next quote, and the position behind that. A backslash escapes the next character."""
-    parts: list[str] = []
-    while True:
-        quote, escape = text.index('"', at), text.find("\\", at)
-        if escape < 0 or quote < escape:
-            return "".join((*parts, text[at:quote])), quote + 1
-        parts += (text[at:escape], text[escape + 1])
-        at = escape + 2
+def _unescaped(text: str) -> str:
+    return _ESCAPE.sub(r"\1", text) if "\\" in text else text

@@ -82,8 +82,9 @@ async def test_changes_reach_kafka(
         records = await eventually(all_there, 30)
     assert records is not None
     assert len(records) == expected
-    seventh = [record.value for record in records if record.key == b"7"]
-    moved = [record.value for record in records if record.key == b"1000"]
+    key = b'{"id":%d}' if envelope == "debezium" else b"%d"
+    seventh = [record.value for record in records if record.key == key % 7]
+    moved = [record.value for record in records if record.key == key % 1000]
     if envelope == "change":
         changes = [msgspec.json.decode(value, type=Change[Order]) for value in seventh]
         assert [(one.operation, one.after) for one in changes] == [
@@ -104,7 +105,7 @@ async def test_changes_reach_kafka(
         assert seventh.pop() is None is moved.pop()
         assert [decode(value).operation for value in seventh] == ["insert", "update", "delete"]
         assert [decode(value).operation for value in moved] == ["insert", "delete"]
-        (old,) = [json.loads(record.value) for record in records if record.key == b"0"]
+        (old,) = [json.loads(record.value) for record in records if record.key == key % 0]
         noon = dt.datetime(2026, 12, 22, 12, tzinfo=dt.UTC).timestamp()
         assert (old["op"], old["after"]["at"]) == ("r", noon * 1e6), "microseconds"
 
@@ -229,5 +230,6 @@ create table thing (id int primary key, "50% off" text, a bigint, b bool, c nume
 def _without_identity(body: Any) -> Any:
     """Replace what differs between the rows."""
     if isinstance(body, dict):
-        return {name: _without_identity(value) for name, value in body.items() if name not in ("id", "subject")}
+        own = ("lsn", "sequence") if "connector" in body else ("id", "subject")
+        return {name: _without_identity(value) for name, value in body.items() if name not in own}
     return body

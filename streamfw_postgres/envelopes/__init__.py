@@ -1,0 +1,9 @@
+"""The forms that `capture` gives to changes.
+
+Each is compiled once per description of a table. Most changes are inserts of several rows in one transaction, so the
+rest of their message is a template, into which only the row and its key are put.
+"""
+
+from .forms import Envelope
+
+__all__ = ["Envelope"]
