@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-import tomllib
+import os
+from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, get_type_hints
 
 import typer
 
-from streamfw.brokerkit.option_errors import near
+from streamfw.annotations import without_none
+from streamfw.app import App
+from streamfw.app_process import run
+from streamfw.brokerkit.option_errors import WrongOptions
+from streamfw.config.reading import PREFIX, read_options
+from streamfw.errors import ConfigError
 
 from .output import CommandError, reporting, say
 
 __all__ = ["capture"]
 
-_OPTIONS = ("source", "target", "tables", "name", "envelope", "snapshot", "group", "batch", "publication", "shards")
+_BROKERS = ("source", "target")
 
 
 @reporting
@@ -26,29 +32,40 @@ def capture(
         bool,
         typer.Option("--create", help="First create what the source lacks: a replication slot, and tables of our own."),
     ] = False,
+    http: Annotated[
+        str | None, typer.Option("--http", metavar="[HOST:]PORT", help="Serve health and metrics there.")
+    ] = None,
 ) -> None:
-    """Send the changes of tables from Postgres to another broker, until it is stopped."""
-    options = _read(file)
+    """Send the changes of tables from Postgres to another broker, until it is stopped.
+
+    STREAMFW_SOURCE and STREAMFW_TARGET override the URLs in the file, so that it needs no passwords.
+    """
     try:
         package: Any = import_module("streamfw_postgres.capture")
     except ImportError as error:
         raise CommandError(f"this needs {error.name}; install it with: pip install 'streamfw[postgres]'") from error
-    app = package.capture(**options)
+    app = _app(file, package.capture)
+    app.build()
     if create:
         for step in asyncio.run(package.create_missing(app)):
             say(f"executed {step}")
-    app.run()
+    raise typer.Exit(run(app, None, http=http))
 
 
-def _read(file: Path) -> dict[str, Any]:
+def _app(file: Path, make: Callable[..., App]) -> App:
+    """Return the app of a file, whose options are the parameters of `make`."""
+    hints = get_type_hints(make) | {"tables": list[str]}
+    kinds = {name: without_none(hint) for name, hint in hints.items() if name not in ("return", *_BROKERS)}
+    # The app reads the other variables, and would report these as unknown.
+    ours = [name for name in os.environ if name.partition("__")[0] in [PREFIX + one.upper() for one in _BROKERS]]
+    options, errors = read_options(file, kinds, _BROKERS, {name: os.environ.pop(name) for name in ours})
+    if not errors and "tables" not in options:
+        errors.append(ConfigError("tables", 'is missing: write tables = ["orders"], above the first [section]'))
+    if errors:
+        raise ExceptionGroup(f"mistakes in {file}", errors)
+    # A bare URL keeps the options that streamfw.toml has for its broker.
+    options |= {name: options[name]["url"] for name in _BROKERS if len(options[name]) == 1}
     try:
-        options = tomllib.loads(file.read_text(encoding="utf-8"))
-    except (OSError, ValueError) as error:
-        raise CommandError(f"{file}: {error}") from error
-    for name in options:
-        if name not in _OPTIONS:
-            raise CommandError(f"{file}: there is no option {name!r}{near(name, _OPTIONS)}")
-    for name in ("source", "target", "tables"):
-        if name not in options:
-            raise CommandError(f"{file}: {name} is missing")
-    return options
+        return make(**options)
+    except WrongOptions as error:
+        raise ExceptionGroup(f"mistakes in {file}", [CommandError(one) for one in error.mistakes]) from None

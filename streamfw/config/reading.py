@@ -32,7 +32,7 @@ from .brokers import options_for
 from .conversion import converted
 from .settings import Settings, SubscriberSettings
 
-__all__ = ["load", "read", "use_defaults"]
+__all__ = ["load", "read", "read_options", "use_defaults"]
 
 PREFIX: Final = "STREAMFW_"
 CONFIG: Final = "STREAMFW_CONFIG"
@@ -99,6 +99,32 @@ def read(
     return reading.settings(), reading.errors
 
 
+def read_options(
+    path: Path, kinds: Mapping[str, Any], brokers: Iterable[str], environ: Mapping[str, str]
+) -> tuple[dict[str, Any], list[ConfigError]]:
+    """Read another file by the same rules, and return its valid options and its mistakes.
+
+    A Struct in `kinds` is a table. Each of `brokers` is a URL, or a table with one, and is returned as a table. All
+    variables in `environ` override the file. Raises `ConfigError` if it is unreadable.
+    """
+    reading, options = _Reading(), {}
+    tree = reading.tree = _parsed(path, required=True)
+    urls = {f"{PREFIX}{name.upper()}": name for name in brokers}
+    for name in urls.values():
+        tree[name] = tree[name] if isinstance(tree.get(name), dict) else {"url": tree.get(name)}
+    for variable, value in sorted(environ.items()):
+        with reading.collecting():
+            reading.put(f"{variable}__URL" if variable in urls else variable, value)
+    for variable, name in urls.items():
+        options[name] = tree.pop(name)
+        if not isinstance(options[name].get("url"), str):
+            reading.wrong(name, f'the URL is missing: write {name} = "..", or set {variable}')
+    for name, kind in kinds.items():
+        if isinstance(tree.get(name), dict) and hasattr(kind, "__struct_fields__"):
+            tree[name] = reading.converted(f"{name}.", tree[name], _fields(kind), _fields(kind))
+    return options | reading.converted("", tree, kinds, [*kinds, *options]), reading.errors
+
+
 def _forget_other_kinds(tree: dict[str, Any], environ: Mapping[str, str]) -> None:
     """Drop the file's options of a broker if the environment names another kind of broker."""
     brokers: Any = tree.get("brokers")
@@ -120,7 +146,7 @@ def _parsed(path: Path, required: bool) -> dict[str, Any]:
     import tomllib
 
     try:
-        return tomllib.loads(text.decode())
+        return tomllib.loads(text.decode("utf-16" if text[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"))
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
         raise ConfigError(str(path), f"is not TOML: {error}") from error
 
