@@ -66,6 +66,12 @@ class Expected:
             if dues := self._due[number, message.message_id]:
                 dues.pop()
 
+    def committed(self, broker: str, message: Outgoing, at: float, had: Callable[[Watched], bool]) -> None:
+        """Expect a message that was published at `at`, of the subscribers that have not `had` it since."""
+        for number in self._subscribers(broker, message.name, message):
+            if not had(self._watched[number]):
+                self._due[number, message.message_id].append(at + message.delay)
+
     def _subscribers(self, broker: str, name: str, message: Message | Outgoing) -> list[int]:
         reached = self._routes[broker].reached(name, message.key, message.headers)
         return [self._numbers[id(subscription)] for subscription in reached]

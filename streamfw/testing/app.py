@@ -19,6 +19,7 @@ from streamfw.runtime.plan import Plan
 from streamfw.runtime.pump import Pump
 from streamfw.runtime.workers import WorkerPool
 
+from ._callers import CallerPublishes
 from ._clock import SLACK, VirtualClock
 from ._failures import Failures
 from ._lent import StateGiven, bind_state, lent, not_in_memory
@@ -98,6 +99,9 @@ class TestApp(Observations):
                     stack.callback(self._clock.give_up)
             self._borrow(stack)
             self._prepare()
+            self._callers = CallerPublishes(self.app, self._watched, self._expected, self._outbox)
+            if self._live:
+                self._callers.watch(stack)
             await self._start()
             TESTED[self.app] = loop
             stack.callback(TESTED.pop, self.app)
@@ -257,7 +261,13 @@ class TestApp(Observations):
         Raises errors of handlers (several as an `ExceptionGroup`), `NotSettled` after `timeout` seconds of real time,
         and the error that ended the app.
         """
-        await self._until(self._work_of().until_settled(self._timeout if timeout is None else timeout))
+        await self._until(self._settled(self._work_of(), self._timeout if timeout is None else timeout))
+
+    async def _settled(self, work: Work, seconds: float) -> None:
+        await self._callers.find_committed()
+        await work.until_settled(seconds)
+        while await self._callers.find_committed():  # handlers may have transactions of their own
+            await work.until_settled(seconds)
 
     async def advance(self, seconds: float, timeout: float | None = None) -> None:
         """Let `seconds` pass, without real waiting. Retries, delays, timeouts of handlers and their
@@ -279,7 +289,7 @@ class TestApp(Observations):
                     "pauses be shorter in this test, or give it more time with timeout="
                 )
             await asyncio.sleep(seconds)
-            await self._until(work.until_settled(bound))
+            await self._until(self._settled(work, bound))
             return
         if self._clock is None:
             loop = type(asyncio.get_running_loop()).__module__
