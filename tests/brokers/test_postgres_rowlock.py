@@ -528,7 +528,7 @@ async def test_an_idle_subscriber_sends_a_statement_a_poll(database: Postgres) -
     async with kit(database, form="rowlock", poll=0.2) as on:
         source = await opened(on, attempts=3)
         idle = asyncio.create_task(fetch(source))
-        await eventually(lambda: source.sent > 2)
+        await eventually(lambda: source.sent > 5)  # beyond the start and its empty claim
         before, began = source.sent, now()
         await eventually(lambda: source.sent >= before + 5)
         assert now() - began >= 4 * 0.2
