@@ -49,7 +49,8 @@ async def test_messages_are_sent_after_the_commit(server: Postgres, sql: asyncpg
         async with sql.transaction():
             await app.publish("placed", 100, using=sql, message_id="mine")
         await eventually(lambda: len(received) == 41)
-        assert await sql.fetchval("select count(*) = 0 from streamfw.consumer where queue like 'outbox%'")
+        assert await sql.fetchval("select count(*) = 0 from streamfw.consumer where queue = 'outbox.default'")
+        assert [one.counters["acked"] for one in app.snapshot().subscribers if ".to-" in one.where] == [0]
     assert sorted(int(one.body) for one in received) == [*(n for n in range(50) if n % 5), 100]
     assert received[-1].message_id == "mine"
     assert all(one.headers["tenant"] == "shop" and one.key == f"customer {int(one.body) % 3}" for one in received[:-1])
