@@ -161,11 +161,18 @@ def rabbit(vhosts: rabbit_services.Vhosts) -> Iterator[rabbit_services.Rabbit]:
     vhosts.drop(made)
 
 
-@pytest.fixture
-def own_rabbit(services_directory: Path) -> Iterator[rabbit_services.OwnRabbit]:
-    """A RabbitMQ node of the test's own: to be stopped, restarted, killed and frozen."""
+@pytest.fixture(scope="session")
+def spare_rabbit(services_directory: Path) -> Iterator[rabbit_services.OwnRabbit]:
+    """The node behind `own_rabbit`. Its tests run in one worker, because a start takes 7 s of CPU time."""
     with rabbit_services.own(services_directory) as server:
         yield server
+
+
+@pytest.fixture
+def own_rabbit(spare_rabbit: rabbit_services.OwnRabbit) -> Iterator[rabbit_services.OwnRabbit]:
+    """A RabbitMQ node that no other test uses meanwhile: to be stopped, restarted, killed and frozen."""
+    yield spare_rabbit
+    spare_rabbit.reset()
 
 
 def _worker(request: pytest.FixtureRequest) -> str:

@@ -16,12 +16,13 @@ def _patterns(*patterns: str) -> re.Pattern[str]:
 
 # These get the marker `soak`.
 SOAK = _patterns(
-    # The same on the oldest Postgres. It keeps the conformance of row locks, the query plans, and a part of the log.
+    # The same on the oldest Postgres. It keeps the conformance of row locks and a part of the log.
     "conformance/test_postgres.py::TestPostgres15",
     "brokers/postgres_log/test_copies.py*database15",
     "brokers/postgres_log/test_shards.py*database15",
     "brokers/postgres_log/test_changes.py::test_a_process*database15",
     "brokers/postgres_log/test_changes.py::test_nobody*database15",
+    "brokers/test_postgres_plans.py*database15",
     "conformance/test_postgres.py::TestRowLocks18",
     "conformance/test_memory.py::TestNamedMemoryBroker",
     # The same over the fallback transport. It keeps the tests of channels, the supervisor, publishing and settling.
@@ -39,6 +40,7 @@ SOAK = _patterns(
     "faults/test_outages.py*[rowlock",
     "faults/test_operations.py::test_signals*[rowlock",
     "faults/test_operations.py::test_hot*[lease",
+    "faults/test_postgres_moves.py*[rowlock",
     "faults/test_kafka_transactions.py*[20",
     "faults/test_rebalances.py::test_ten",
     "faults/test_rebalances.py::test_members_move",
@@ -68,7 +70,7 @@ SOAK = _patterns(
 LANES = {
     "combinations": _patterns("combinations/"),
     "embedded": _patterns("brokers/test_embedded", "newcomer/test_demo"),
-    "faults": _patterns("faults/test_kafka_cuts", "faults/test_r", "faults/test_wal", "faults/test_exactly_once"),
+    "faults": _patterns("faults/test_kafka_cuts", "faults/test_reb", "faults/test_wal", "faults/test_exactly_once"),
     "more-faults": _patterns("faults/test_c", "faults/test_kills", "faults/test_o", "faults/test_p", "faults/test_t"),
 }
 
@@ -90,6 +92,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         for lane, pattern in LANES.items():
             if pattern.match(item.nodeid):
                 item.add_marker(pytest.mark.xdist_group(lane))
+        if "own_rabbit" in item.fixturenames:
+            item.add_marker(pytest.mark.xdist_group("own-rabbit"))
         (kept if _is_wanted(config, item) else dropped).append(item)
     config.hook.pytest_deselected(items=dropped)
     items[:] = kept

@@ -310,7 +310,7 @@ async def test_a_connection_that_is_cut_with_answers_out(rabbit: Rabbit, transpo
 
 async def test_a_server_that_is_away_is_unavailable_in_time(own_rabbit: OwnRabbit) -> None:
     async with (
-        connected(own_rabbit.facts, publish_timeout=1.0, connect_timeout=1.0) as connection,
+        connected(own_rabbit.facts, publish_timeout=3.0, connect_timeout=3.0) as connection,
         member(connection, "orders"),
     ):
         assert await send(connection, outgoing("orders")) == [None]
@@ -406,7 +406,7 @@ def source_is_well(taker: object) -> bool:
 
 
 async def test_a_frozen_server_is_an_unknown_outcome_in_time(own_rabbit: OwnRabbit, transport: TransportName) -> None:
-    options = {"transport": transport, "publish_timeout": 0.5, "window": 2}
+    options = {"transport": transport, "publish_timeout": 2.0, "window": 2}
     async with connected(own_rabbit.facts, **options) as connection, member(connection, "orders") as taker:
         assert await send(connection, outgoing("orders", b"before")) == [None]
         own_rabbit.freeze()

@@ -7,9 +7,8 @@ import logging
 import socket
 import ssl
 import struct
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from pathlib import Path
 from typing import Any, cast
 
 import aiormq
@@ -23,18 +22,15 @@ from streamfw_rabbit.amqp.fast_channel import FastConnection, _FastProtocol
 from streamfw_rabbit.amqp.supervisor import ConnectionOptions, ConnectionSupervisor
 from streamfw_rabbit.errors import AccessRefused, ChannelGone, Closed, closing_error, is_fatal, reason
 from tests.helpers import eventually
-from tests.services import rabbit as rabbit_services
 from tests.services.proxy import Proxy
 from tests.services.rabbit import OwnRabbit, Rabbit
 
 from .rabbit_kit import Rig, Tap, TransportName, ended, options, publish, rig, send
 
 
-@pytest.fixture(scope="module")
-def node(services_directory: Path) -> Iterator[OwnRabbit]:
-    """A node for the tests of this module that stop, freeze, or block it."""
-    with rabbit_services.own(services_directory) as server:
-        yield server
+@pytest.fixture
+def node(own_rabbit: OwnRabbit) -> OwnRabbit:
+    return own_rabbit
 
 
 # ---------------------------------------------------------------------- ends

@@ -319,7 +319,7 @@ register("postgres", lambda home: _Service(NEWEST, home))
 @contextmanager
 def shared(kind: Kind, directory: Path) -> Iterator[Postgres]:
     """Use the one server of this kind that all workers of the run share."""
-    settings = {"max_wal_senders": "60", "max_replication_slots": "60", "max_connections": "500"}
+    settings = {"max_wal_senders": "60", "max_replication_slots": "60", "max_connections": "400"}
     with running(_Service(kind, directory / kind.name, settings=settings)) as service:
         yield service.facts()
 

@@ -24,7 +24,7 @@ from ._homes import AnyService, fail, run_directory, running
 from ._rabbit_cluster import OwnCluster, RabbitCluster
 from ._rabbit_control import RabbitServerError
 from ._rabbit_service import Rabbit, RabbitService, closing, external
-from ._rabbit_vhosts import ByControl, ByManagement, Manager, new_password
+from ._rabbit_vhosts import ByControl, ByManagement, Manager, new_password, permissions
 
 __all__ = [
     "OwnCluster",
@@ -73,6 +73,19 @@ class OwnRabbit:
     def thaw(self) -> None:
         """Let it go on."""
         self._node.signal(signal.SIGCONT)
+
+    def reset(self) -> None:
+        """Undo what a test has done: it runs, without an alarm, with default timeouts and an empty vhost."""
+        self.thaw()
+        self.start()
+        self.alarm(False)
+        self.facts.evaluate(
+            "application:set_env(rabbit, consumer_timeout, 1800000),"
+            "application:set_env(rabbit, channel_tick_interval, 60000),"
+            "application:unset_env(rabbit, quorum_tick_interval),"
+            'rabbit_vhost:delete(<<"/">>, <<"tests">>), ok = rabbit_vhost:add(<<"/">>, <<"tests">>),'
+            + permissions("/", self.facts.user, ".*", ".*", ".*")
+        )
 
     def pids(self) -> list[int]:
         """The processes that run for the node."""
