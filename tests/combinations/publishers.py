@@ -84,7 +84,8 @@ class _Sqlalchemy(_Direct):
 class _Django(_Direct):
     async def open(self, database, stack):
         if not django.conf.settings.configured:
-            django.conf.settings.configure(TIME_ZONE="UTC")
+            django.conf.settings.configure(TIME_ZONE="UTC", LOGGING_CONFIG=None)
+            django.setup()
         connections, self._alias = django.db.connections, secrets.token_hex(6)
         settings = {name.upper(): getattr(database, name) for name in ("host", "port", "user", "password")}
         settings |= {"ENGINE": "django.db.backends.postgresql", "NAME": database.database}

@@ -80,8 +80,7 @@ async def _work(jobs, servers, at_once, patience):
                 ledger.note("case", text=str(case))
                 try:
                     async with site_of(case, servers, admin, path) as (site, proxy):
-                        async with asyncio.timeout(10 * patience):  # for a call that never returns
-                            await Scenario(case, site, proxy, ledger, patience).run()
+                        await Scenario(case, site, proxy, ledger, patience).run()
                 except Exception as error:
                     note_crash(ledger, error)
                 if report := _report(case, path, ledger):

@@ -33,7 +33,8 @@ class Scenario:
         self._replicas, self._sql, self._asked, self._effects = [], {}, 0.0, set()
 
     async def run(self):
-        async with self._stack:
+        # The timeout ends a call that never returns. Each look at the health renews it.
+        async with asyncio.timeout(10 * self._patience) as self._timeout, self._stack:
             try:
                 await self._begin()
                 await self._traffic()
@@ -79,6 +80,7 @@ class Scenario:
             if status == 503:
                 red.add(replica.role)
         self._asked = time.monotonic()
+        self._timeout.reschedule(asyncio.get_running_loop().time() + 10 * self._patience)
         return red
 
     async def _green(self):
