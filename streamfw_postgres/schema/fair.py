@@ -111,7 +111,7 @@ update {{schema}}.message set priority = {FIRST_TURN}
   where priority > {FIRST_TURN} and run_at is not null and attempt = 0;
 
 create function {{schema}}.make_fair(consumer_ int) returns void language plpgsql
-set search_path = pg_catalog, pg_temp as $body$
+set search_path = pg_catalog, pg_temp set enable_hashjoin = off set enable_mergejoin = off as $body$
 declare
   now_at int;
 begin
