@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol, runtime_checkable
 
-from streamfw.broker import Delivery
+from streamfw.delivery import Delivery
 
 
 class Waiting(NamedTuple):
