@@ -3,8 +3,8 @@
     app = capture("postgres://localhost/shop", "kafka://localhost:9092", ["orders", "items"], name="shop.{table}")
 
 It is an ordinary app with a subscriber per table. So it drains, retries, and shows health and metrics like any other.
-The position in the database moves on when the other broker has accepted the changes. They are sent in the order of the
-log, and again after a failure. One that changes a primary key can so follow the earlier ones of both keys.
+The position in the database moves on when the other broker has accepted the changes. Those of one key are sent in the
+order of the log, and again after a failure. A truncation or a change of a key keeps its place among all others.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ from .envelopes.debezium import DebeziumForm, DebeziumOptions
 from .envelopes.forms import Envelope, Form, PlainForms
 from .sessions.dedicated import DedicatedConnection
 from .wal.change import Wal
-from .wal.pgoutput import Relation
+from .wal.pgoutput import ChangedRow, Relation
+from .wal.rows import key_of
 from .wal.values import SESSION
 
 __all__ = ["DebeziumOptions", "Envelope", "capture", "create_missing"]
@@ -160,7 +161,7 @@ class _Sender(Component):
         async def send(changes: list[Message]) -> list[Outcome | None] | None:
             try:
                 messages, ends, dead = await self._encoded(changes, target, forms)
-                answers = await self._app.forward(messages, broker=_TARGET, ordered=True)
+                answers = await self._forward(messages, _cuts(changes, messages, ends))
             except BrokerError as error:
                 trouble.failed(error)
                 raise Retry from error
@@ -173,6 +174,16 @@ class _Sender(Component):
 
         send.__name__ = send.__qualname__ = f"capture_{table.replace('.', '_')}"
         return send
+
+    async def _forward(self, messages: list[Outgoing], cuts: Sequence[int]) -> list[PublishError | None]:
+        """Publish the parts between the cuts one after another, until one has to be repeated."""
+        answers: list[PublishError | None] = []
+        for end in (*cuts, len(messages)):
+            answers += await self._app.forward(messages[len(answers) : end], broker=_TARGET, ordered=True)
+            for error in filter(None, answers):
+                if not isinstance(error, Rejected):
+                    return answers + [error] * (len(messages) - end)
+        return answers
 
     async def _encoded(
         self, changes: list[Message], target: str, forms: dict[Relation, Form]
@@ -221,6 +232,24 @@ async def create_missing(app: App) -> list[str]:
     async with source.connect() as connection:
         assert isinstance(connection, PostgresConnection)
         return [*steps, *await connection.prepare_log([one.subscription for one in built.subscribers])]
+
+
+def _cuts(changes: Sequence[Message], messages: Sequence[Outgoing], ends: Sequence[int]) -> list[int]:
+    """Return the messages that wait for all earlier ones. `App.forward` holds back those whose key is repeated, and a
+    message that concerns other keys than its own would overtake them."""
+    cuts = [0]
+    for change, first, end in zip(changes, (0, *ends), ends, strict=False):
+        row = change.body
+        if row.operation in ("update", "truncate") and end == first + 1 and _concerns_others(row, change.key):
+            keys = [one.key for one in messages[cuts[-1] : end]]
+            if len(set(keys)) < len(keys):
+                cuts.append(first)
+    return cuts[1:]
+
+
+def _concerns_others(row: ChangedRow, key: str | None) -> bool:
+    has_old_image = row.data[5] in b"KO"
+    return row.operation == "truncate" or (has_old_image and key_of(row, row.images()[0]) != key)
 
 
 def _outcomes(

@@ -201,7 +201,7 @@ class _Table:
 
     def _is_filler(self, name: str, value: object) -> bool:
         if isinstance(value, dict):  # a decimal, or a shape
-            return value.get("value", "AA==") == "AA=="
+            return value.get("value") in (None, "AA==")
         zeros = isinstance(value, str) and not value.strip("0.-")
         return zeros or value in _FILLERS or _is_epoch(value) or value == self._defaults.get(name)
 

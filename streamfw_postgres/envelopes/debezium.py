@@ -163,7 +163,8 @@ class DebeziumForm:
         return key_of(row, image)
 
     def _deleted(self, row: ChangedRow, key: str | None, before: bytes, headers: Headers) -> Sequence[Part]:
-        return (key, self._event(row, b"d", before, b"null"), headers), (key, TOMBSTONE, headers)
+        event = key, self._event(row, b"d", before, b"null"), headers
+        return (event,) if key is None else (event, (key, TOMBSTONE, headers))
 
     def _with_key(self, header: str, image: list[Any]) -> Headers:
         pairs = zip(self._key_names, self._json.key, strict=True)

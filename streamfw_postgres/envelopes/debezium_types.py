@@ -211,7 +211,7 @@ def _shape(kind: str, raw: bytes) -> bytes:
         numbers = [numbers[place] for place in (0, 1, 0, 3, 2, 3, 2, 1, 0, 1)]
     elif kind == "polygon" and numbers[:2] != numbers[-2:]:
         numbers += numbers[:2]
-    elif kind == "path":
+    elif kind == "path" and raw[:1] in b"([":
         extensions["closed"] = "true" if raw.startswith(b"(") else "false"
     head = struct.pack("<BII", 1, 3, 1) if kind in ("box", "polygon") else struct.pack("<BI", 1, 2)
     binary = head + struct.pack(f"<I{len(numbers)}d", len(numbers) // 2, *numbers)
@@ -264,7 +264,7 @@ _FIXED: Final = {
     **{f"int{size}": ConnectType(schema(f"int{8 * size}"), bytes, b"0", computed=b"0") for size in (2, 4, 8)},
     **{
         kind: _geometry(_SHAPE, partial(_shape, kind), zero)
-        for kind, zero in {"box": b"0,0,1,1", "lseg": b"0,0,1,1", "path": b"0,0,1,1", "polygon": b"0,0,1,0,0,1"}.items()
+        for kind, zero in {"box": b"0,0,1,1", "lseg": b"0,0,1,0", "path": b"0,0,1,0", "polygon": b"0,0,1,0,0,1"}.items()
     },
     "oid": ConnectType(schema("int64"), bytes, b"0"),
     "bool": ConnectType(

@@ -27,7 +27,7 @@ from streamfw_postgres.capture import Envelope, capture
 from tests.brokers.kafka_kit import new_name, read
 from tests.helpers import eventually
 from tests.services.kafka import Kafka
-from tests.services.postgres import Postgres
+from tests.services.postgres import Postgres, free_port
 
 
 class Order(msgspec.Struct):
@@ -158,7 +158,8 @@ tables = ["orders"]
 name = "changes.{{table}}"
 group = "{database.database}"
 """)
-    command = [sys.executable, "-m", "streamfw.cli", "capture", str(file), "--create"]
+    port = free_port()
+    command = [sys.executable, "-m", "streamfw.cli", "capture", str(file), "--create", "--http", f"127.0.0.1:{port}"]
     seen: list[int] = []
 
     @subscriber("changes.orders")
@@ -172,6 +173,10 @@ group = "{database.database}"
             await eventually(lambda: connection.fetchval(slots), 30)
             await connection.execute("insert into orders select g, 'tea' from generate_series(1, 20) g")
             await eventually(lambda: sorted(seen) == list(range(1, 21)))
+            reader, writer = await asyncio.open_connection("127.0.0.1", port)
+            writer.write(b"GET /health/ready HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            assert b" 200 " in await reader.readline()
+            writer.close()
             await connection.close()
 
     async def drop() -> None:

@@ -168,3 +168,13 @@ async def test_a_change_that_cannot_be_encoded_is_one_dead_letter(database, sql,
         await sql.execute("insert into t values (1), (0), (2)")
         await eventually(lambda: len(sent) == 2 and dead, 30)
     assert ([key for key, _ in sent], dead) == (["1", "2"], [{"id": 0}])
+
+
+async def test_a_truncation_and_a_new_key_overtake_nothing(database, sql):
+    await sql.execute("create table t (id int primary key, n int)")
+    app, sent = capturing(database)
+    writes = ["insert into t values (1, 0)", "update t set n = 1", "update t set id = 2", "update t set n = 2"]
+    async with app.running():
+        await sql.execute(";".join([*writes, "truncate t", writes[0]]))
+        await eventually(lambda: len(sent) == 6, 30)
+    assert [key for key, _ in sent] == ["1", "1", "2", "2", None, "1"]
