@@ -1,22 +1,19 @@
 """Changes from Postgres to Kafka by `streamfw capture`, and by Debezium in Kafka Connect: ``python -m
 benchmarks.debezium``.
 
-Both run as a process of their own, with the same servers, and write the same envelope. Each gets 100,000 rows in
-transactions of 1,000, three times, and then 1,000 rows per second in transactions of one. Maven fetches Debezium.
+Both run as a process of their own, with the same servers, and write equal records, which is checked. Each gets 100,000
+rows in transactions of 1,000, three times, and then 1,000 rows per second in transactions of one.
+Maven fetches Debezium.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
-import shutil
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -25,19 +22,18 @@ import psutil  # type: ignore[import-untyped, unused-ignore]
 import uvloop
 from aiokafka import AIOKafkaConsumer, TopicPartition
 
+from benchmarks.debezium import connect
 from benchmarks.proc import tree_cpu
 from streamfw import App, Message, subscriber
+from tests.debezium.oracle import differences, record
 from tests.helpers import eventually
 from tests.services import kafka, postgres
 from tests.services.kafka import OwnKafka
 from tests.services.postgres import OwnPostgres
 
-ROOT = Path(__file__).parents[2]
-CACHE = ROOT / ".cache" / "debezium"
 COUNT, ROWS, ROUNDS, RATE, TIMED = 100_000, 1_000, 3, 1_000, 5_000
 PARTITIONS = 4
 _DROP = "select pg_drop_replication_slot(slot_name) from pg_replication_slots where not active"
-_OPTIONS = ("-Xms128m", "-Xmx512m", "-XX:+UseSerialGC", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn")
 
 
 class _Row(msgspec.Struct):
@@ -51,77 +47,15 @@ class _Event(msgspec.Struct):
 _decode = msgspec.json.Decoder(_Event).decode
 
 
-def _fetch() -> None:
-    for profile in ("connect", "plugin"):
-        if not (CACHE / profile).is_dir():
-            into = f"-DoutputDirectory={CACHE / profile}"
-            pom = str(Path(__file__).with_name("pom.xml"))
-            command = ["mvn", "-q", "-B", "-f", pom, "-P", profile, "dependency:copy-dependencies", into]
-            subprocess.run([*command, "-DincludeScope=runtime"], check=True)
-
-
-@contextlib.contextmanager
-def _running(command: Sequence[str], log: Path) -> Iterator[int]:
-    """Run a command, and return its process id."""
-    with log.open("wb") as output:
-        process = subprocess.Popen(command, cwd=ROOT, stdout=output, stderr=output)
-        try:
-            yield process.pid
-        except BaseException:
-            print(log.read_text()[-3000:], file=sys.stderr)
-            raise
-        finally:
-            process.terminate()
-            process.wait(30)
-
-
 def _debezium(server: OwnPostgres, url: str, directory: Path) -> list[str]:
-    """Write Connect's configuration, and return its command."""
-    facts = server.facts.over_tcp()
-    place = url.partition("://")[2].partition("/")[0].partition("?")[0]
-    plugins = directory / "plugins"
-    plugins.mkdir()
-    (plugins / "debezium-postgres").symlink_to(CACHE / "plugin")
-    worker = {
-        "bootstrap.servers": place,
-        "listeners": f"http://127.0.0.1:{postgres.free_port()}",
-        "plugin.path": str(plugins),
-        "plugin.discovery": "service_load",
-        "offset.storage.file.filename": str(directory / "offsets"),
-        "offset.flush.interval.ms": "1000",
-        "producer.acks": "all",
-        "producer.linger.ms": "10",
-        **{f"{part}.converter": "org.apache.kafka.connect.json.JsonConverter" for part in ("key", "value")},
-        **{f"{part}.converter.schemas.enable": "false" for part in ("key", "value")},
-    }
-    connector = {
-        "name": "rows",
-        "connector.class": "io.debezium.connector.postgresql.PostgresConnector",
-        "plugin.name": "pgoutput",
-        "database.hostname": facts.host,
-        "database.port": str(facts.port),
-        "database.user": facts.user,
-        "database.password": facts.password,
-        "database.dbname": facts.database,
-        "topic.prefix": "debezium",
-        "table.include.list": "public.row",
-        "publication.autocreate.mode": "filtered",
-        "snapshot.mode": "no_data",
-        "max.batch.size": "8192",
-        "max.queue.size": "32768",
-        "poll.interval.ms": "10",
-    }
-    for name, options in (("worker", worker), ("connector", connector)):
-        (directory / f"{name}.properties").write_text("".join(f"{key}={value}\n" for key, value in options.items()))
-    program = shutil.which("java") or "java"
-    main = "org.apache.kafka.connect.cli.ConnectStandalone"
-    files = [str(directory / f"{name}.properties") for name in ("worker", "connector")]
-    return [program, *_OPTIONS, "-cp", f"{CACHE / 'connect'}/*", main, *files]
+    options = {"table.include.list": "public.row", "snapshot.mode": "no_data"}
+    return connect.command(server.facts, url, directory, {"debezium": options})
 
 
 def _ours(server: OwnPostgres, url: str, directory: Path) -> list[str]:
     options = {"source": server.facts.dsn, "target": url, "tables": ["row"], "name": "streamfw.public.{table}"}
-    lines = [f"{key} = {json.dumps(value)}" for key, value in {**options, "envelope": "debezium"}.items()]
+    options |= {"envelope": "debezium", "debezium.prefix": "debezium"}
+    lines = [f"{key} = {json.dumps(value)}" for key, value in options.items()]
     (directory / "capture.toml").write_text("\n".join(lines))
     return [str(Path(sys.executable).with_name("streamfw")), "capture", str(directory / "capture.toml"), "--create"]
 
@@ -195,6 +129,14 @@ async def _measure(name: str, topic: str, pid: int, server: OwnPostgres, node: O
     await sql.close()
 
 
+async def _sample(node: OwnKafka, topic: str) -> list[object]:
+    """Return the first records of one partition."""
+    async with AIOKafkaConsumer(bootstrap_servers=node.facts.bootstrap, auto_offset_reset="earliest") as consumer:
+        consumer.assign([TopicPartition(topic, 0)])
+        found = [await consumer.getone() for _ in range(ROWS)]
+    return [record(one.key.decode(), one.value, one.headers) for one in found]
+
+
 async def main(server: OwnPostgres, node: OwnKafka, directory: Path) -> None:
     """Measure one after the other."""
     sql = await server.facts.connect()
@@ -204,16 +146,20 @@ async def main(server: OwnPostgres, node: OwnKafka, directory: Path) -> None:
         topic = await node.facts.create_topic(f"{name}.public.row", partitions=PARTITIONS)
         own = directory / name
         own.mkdir()
-        with _running(command(server, node.facts.url, own), own / "log") as pid:
+        with connect.running(command(server, node.facts.url, own), own / "log") as pid:
             await eventually(lambda: sql.fetchval(read), 60)
             await asyncio.sleep(2.0)
             await _measure(name, topic, pid, server, node)
         await eventually(lambda: sql.fetch(_DROP), 10)
     await sql.close()
+    theirs, ours = [await _sample(node, f"{name}.public.row") for name in ("debezium", "streamfw")]
+    if found := differences(theirs, ours, same_run=False):
+        sys.exit(f"the records differ, so the figures cannot be compared: {found[0]}")
+    print(f"the first {len(ours):,} records of a partition are equal")
 
 
 if __name__ == "__main__":
-    _fetch()
+    connect.fetch()
     with tempfile.TemporaryDirectory() as home:
         places = [Path(home) / name for name in ("postgres", "kafka", "work")]
         for place in places:
