@@ -17,7 +17,7 @@ from streamfw_postgres.schema.table_copies import COPIES, REPEAT_SQL
 from streamfw_postgres.sessions.database import Database
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.wal.change import LogSource
-from streamfw_postgres.wal.setup import DROP_SLOT_SQL, SlotStatus, create, missing_sql, plans_of, read_slots
+from streamfw_postgres.wal.setup import DROP_SLOT_SQL, SlotStatus, create, needs_of, plans_of, read_slots
 
 from .dead_letters import PostgresDeadLetters
 from .explain import Explained, explain
@@ -138,14 +138,11 @@ class Administration(Connection):
         only return it. Raises `BrokerError`."""
         self.check_open()
         sources = [(one.source, one.group) for one in subscriptions if isinstance(one.source, LogSource)]
-        missing: list[str] = []
         server = self._log.server(self._patient())
-        for one in plans_of(sources):
-            found = await missing_sql(server, one)
-            if not plan:
-                await create(server, found)
-            missing += found
-        return missing
+        needs = await needs_of(server, plans_of(sources))
+        for one in () if plan else needs:
+            await create(server, one)
+        return [statement for one in needs for statement in one.statements]
 
     async def copy_again(self, table: str) -> Sequence[str]:
         """Deliver the existing rows of a table again, to all subscribers with ``Wal(.., snapshot=True)``. Return their

@@ -1,71 +1,104 @@
 """Copies the rows that exist already, while the changes go on.
 
-Theory of operation The rows are read in chunks, in the order of the primary key. Before and after each chunk, a message
-is written into the log. A row that was changed between the two may be outdated in the chunk, so it is left out, because
-its change has its newest state. The others are delivered where the second message is in the log. So each row comes
-before its later changes, and no slot has to wait for the copy.
+Theory of operation
+    The rows are read in chunks, in the order of the primary key. The transaction that reads a chunk also writes a
+    message into the log, and the rows are delivered where that message is. So each row comes before its later changes,
+    and no slot has to wait for the copy. The transaction's lock keeps DDL and truncations from coming in between.
 
-    A transaction is in the log slightly before others can see it. So a chunk may lack a change that came before the
-    first message. The chunk's snapshot says which transactions it does not see, and rows that these have changed are
-    left out as well.
+    A change before the message may be missing in the chunk. The chunk's snapshot says which transactions it does not
+    see. Rows that these have changed are left out, because their change has the newer state. If that change lacks a
+    large value, the chunk is read again.
 
-    The key of the last handled row is stored. After a crash, the copy continues there. This method is known as the
+    A transaction is in the log before others can see it, and long before if it waits for a standby. So the copy first
+    waits for the table's current writers, whose changes may have passed before it began to remember them.
+
+    The key of the last handled row is stored. After a crash, the copy continues there. This is a variant of the
     watermarks of DBLog (Andreakis and Papapanagiotou, 2020).
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import secrets
-import struct
-from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, Protocol
+from datetime import datetime
+from functools import partial
+from typing import Final, Protocol
 
+import asyncpg
 import msgspec
 
-from streamfw.errors import BrokerRefused
-from streamfw_postgres.schema.identifiers import placed, quoted
-from streamfw_postgres.schema.table_copies import FINISHED_SQL, START_SQL
+from streamfw.errors import BrokerRefused, BrokerUnavailable
+from streamfw_postgres.schema import table_copies
+from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .change import COPY_PREFIX, Wal
-from .pgoutput import ChangedRow, Column, LogicalMessage, Relation
+from .pgoutput import UNCHANGED, ChangedRow, LogicalMessage, Relation, Transaction, packed_values
 from .rows import key_of
-from .setup import SlotPlan
+from .setup import LogServer, SlotPlan
+from .tables import Table, describe, lock, unseen_by
 
 __all__ = ["Copier"]
 
+log = logging.getLogger("streamfw.postgres")
 _CHUNK: Final = 1000
 _RECENT: Final = 100_000  # changes that are remembered while a table is copied
-_XIDS: Final = 2**32
 _MARK: Final = "select pg_logical_emit_message(true, $1, $2::text)"
 _AGAIN: Final = 5.0  # seconds between two looks for a copy that was requested
-# $1 schema, $2 table. The columns, with the type's name for a cast, the place in the primary key, and whether the log
-# identifies rows by it.
-_COLUMNS: Final = """
-select c.oid, a.attname::text, a.atttypid, format_type(a.atttypid, a.atttypmod),
-  array_position(i.indkey::int[], a.attnum::int), a.attnum = any(coalesce(r.indkey, i.indkey)), a.atttypmod
+_LOOK: Final = 0.1  # seconds between two looks at the writers
+_PATIENT: Final = 50  # of these looks until a warning
+_NOWHERE: Final = Transaction(0, 0.0, 0)  # until the chunk is delivered
+# $1 publication, $2 schema, $3 table. The second value changes if the table is replaced, or was unpublished meanwhile.
+_ORIGIN: Final = """
+select c.oid, concat_ws(' ', c.oid, (select r.oid from pg_publication_rel r
+  join pg_publication p on p.oid = r.prpubid where p.pubname = $1 and r.prrelid = c.oid))
 from pg_class c join pg_namespace n on n.oid = c.relnamespace
-join pg_attribute a on a.attrelid = c.oid and a.attnum > 0 and not a.attisdropped and a.attgenerated = ''
-left join pg_index i on i.indrelid = c.oid and i.indisprimary
-left join pg_index r on r.indrelid = c.oid and r.indisreplident and c.relreplident = 'i'
-where n.nspname = $1 and c.relname = $2 order by a.attnum"""
-# $1 publication, $2 schema, $3 table. Its columns and the condition for rows. Null on servers that have neither.
-_PUBLISHED: Final = """
-select to_jsonb(p) ->> 'rowfilter', array(select jsonb_array_elements_text(to_jsonb(p) -> 'attnames'))
-from pg_publication_tables p where pubname = $1 and schemaname = $2 and tablename = $3"""
+join pg_publication_tables t on t.pubname = $1 and t.schemaname = n.nspname and t.tablename = c.relname
+where n.nspname = $2 and c.relname = $3"""
+_WRITERS: Final = """
+select virtualtransaction, pid from pg_locks where mode = 'RowExclusiveLock' and granted
+and database = (select oid from pg_database where datname = current_database())
+and relation in (select $1::oid union all select relid from pg_partition_tree($1::oid))"""
+# $1 slot. Its beginning, if it has never decoded a transaction. A slot has no other sign of its age. A crash also
+# clears the statistics, but then the slot begins before the end of the recovery.
+_UNUSED: Final = """
+select restart_lsn from pg_replication_slots left join pg_stat_replication_slots s using (slot_name)
+where slot_name = $1 and coalesce(s.total_txns, 0) = 0 and s.stats_reset is null
+and (pg_is_in_recovery() or restart_lsn >= coalesce(pg_last_wal_replay_lsn(), '0/0'))"""
+
+
+class _Progress(msgspec.Struct):
+    """A row of the table ``table_copy``."""
+
+    started: datetime
+    after: list[str] | None
+    finished: bool
+    origin: str | None
+    shape: str | None
+
+    def fits(self, table: Table) -> bool:
+        """Return whether the rows that were copied so far are still right, and in the same order."""
+        if self.after is None:
+            return True
+        if self.shape is None:  # an older release began it, which skipped rows unless the operators were built in
+            key = table.primary_key
+            return len(self.after) >= len(key) and all("(pg_catalog." in one.greater for one in key)
+        known = msgspec.json.decode(self.shape, type=dict[str, str])
+        return all(known[at] == now if at in known else at in table.blank for at, now in table.shape.items())
 
 
 class _Chunk(msgspec.Struct):
-    """Rows that were read. `token`: in the messages around it. `changed`: the keys that have changed since the first
-    one. `unseen`: whether its snapshot does not see a transaction."""
+    """Rows that were read, each with a text that identifies it. `token`: in the message behind them. `delivered` is
+    False if they have to be read again."""
 
-    token: str
-    delivered: asyncio.Future[None]
-    rows: Sequence[ChangedRow] = ()
-    changed: set[str | None] | None = None
-    unseen: Callable[[int], bool] = lambda xid: False
+    token: bytes
+    started: datetime
+    rows: Sequence[tuple[str, ChangedRow]]
+    last: list[str] | None
+    shape: str
+    delivered: asyncio.Future[bool]
 
 
 class _Reader(Protocol):
@@ -74,7 +107,7 @@ class _Reader(Protocol):
     async def learn(self, relation: Relation) -> None:
         """Find out how to read the columns of a table."""
 
-    def put_copies(self, rows: Sequence[ChangedRow], started: str) -> None:
+    def put_copies(self, rows: Sequence[tuple[str, ChangedRow]], started: str) -> None:
         """Share out copied rows."""
 
     losses: int
@@ -97,9 +130,19 @@ class Copier:
     ) -> None:
         self._reader, self._role, self._schema, self._plan, self._ready = reader, role, schema, plan, ready
         self._chunk: _Chunk | None = None
-        self._started = ""
-        self._place: tuple[str, str] | None = None  # the table that is copied now
-        self._recent: deque[tuple[int, str | None]] = deque(maxlen=_RECENT)  # its changes: transaction, and key
+        self.place: tuple[str, str] | None = None
+        """The table that is copied now."""
+        self._recent: list[tuple[int, str | None, bool]] = []  # its changes: transaction, key, has all values
+        self._forgot = True  # changes have passed that are not in that list
+        self._unseen: Callable[[int], bool] = lambda xid: True  # by the last snapshot
+
+    async def check_slot(self, server: LogServer) -> None:
+        """Start all copies again if the slot is newer than they are. Call it before the slot is read."""
+        start = await server.reader.value(_UNUSED, self._plan.slot)
+        if start is None or not await server.primary.value(table_copies.USABLE_SQL, self._schema):
+            return
+        if await server.primary.fetch(placed(table_copies.OUTDATED_SQL, self._schema), self._plan.slot, start):
+            log.warning("slot %s is new, so tables with snapshot=True are copied again", self._plan.slot)
 
     async def run(self, sources: Sequence[Wal]) -> None:
         """Copy the tables of these sources that are not copied yet, and later those that are requested again."""
@@ -108,135 +151,109 @@ class Copier:
         await self._ready()
         while True:
             for source in sources:
-                await self._copy(source)
+                try:
+                    while await self._advance(source):
+                        pass
+                finally:
+                    self.place = self._chunk = None
+                    self._recent, self._forgot, self._unseen = [], True, lambda xid: True
             await asyncio.sleep(_AGAIN)
 
-    async def _copy(self, source: Wal) -> None:
-        started, after, finished = await self._role.row(placed(START_SQL, self._schema), self._plan.slot, source.table)
-        if finished:
-            return
-        self._started = started.strftime("%Y%m%d%H%M%S%f")
-        table = await self._described(source)
-        self._place = source.place
-        try:
-            while not finished:
-                last = await self._copy_chunk(table, after)
-                finished, after = last is None, last or after
-                await self._role.fetch(
-                    placed(FINISHED_SQL, self._schema), self._plan.slot, source.table, after, finished
+    async def _stored(self, sql: str, source: Wal, *values: object) -> list[asyncpg.Record]:
+        return await self._role.fetch(placed(sql, self._schema), self._plan.slot, source.table, *values)
+
+    async def _advance(self, source: Wal) -> bool:
+        """Copy one chunk, and wait until it is handled. Return False if there is nothing to do."""
+        found = await self._role.fetch(_ORIGIN, self._plan.publication, *source.place)
+        if not found:
+            return False  # the reader reports it
+        ((oid, origin),) = found
+        progress = _Progress(*(await self._stored(table_copies.START_SQL, source))[0])
+        await self._stored(table_copies.CONFIRM_SQL, source, origin)
+        losses, chunk = self._reader.losses, None
+        if progress.origin in (None, origin):
+            if progress.finished:
+                return False
+            if self._forgot:
+                self.place, self._forgot = source.place, False
+                await self._await_writers(source, oid)
+            chunk = await self._role.run(partial(self._read, source, oid, progress))
+        if chunk is None:
+            log.warning("table %r was replaced or altered, so its copy starts again", source.table)
+            await self._stored(table_copies.RESTART_SQL, source, origin)
+            self._forgot = True
+        elif await chunk.delivered:
+            await self._reader.copies_settled(losses)
+            after, finished = chunk.last or progress.after, len(chunk.rows) < _CHUNK
+            await self._stored(table_copies.FINISHED_SQL, source, after, finished, chunk.shape, chunk.started)
+        return True
+
+    async def _await_writers(self, source: Wal, oid: int) -> None:
+        writers, looks = {*map(tuple, await self._role.fetch(_WRITERS, oid))}, 0
+        while writers:
+            await asyncio.sleep(_LOOK)
+            if (looks := looks + 1) == _PATIENT:
+                pids = [pid for _, pid in writers]
+                log.warning("the copy of %r waits for transactions that write to it (pids %s)", source.table, pids)
+            writers &= {*map(tuple, await self._role.fetch(_WRITERS, oid))}
+
+    async def _read(self, source: Wal, oid: int, progress: _Progress, sql: asyncpg.Connection) -> _Chunk | None:
+        """Read the next chunk, and write its message. Return None if the copy has to start again."""
+        async with sql.transaction():
+            if not await lock(sql, oid, source):
+                raise BrokerUnavailable(f"Postgres: table {source.table!r} was dropped during its copy")
+            table = await describe(sql, oid, self._plan.publication)
+            if not progress.fits(table):
+                return None
+            relation, width = table.relation, len(table.primary_key)
+            await self._reader.learn(relation)
+            keyed = 0 < len(relation.key) == len(table.identity)
+            if not keyed and relation.identity == "f" and {"update", "delete"} & {*source.operations}:
+                raise BrokerRefused(
+                    f"Postgres: the log lacks a column of the primary key of {source.table!r}, which "
+                    "Wal(snapshot=True) needs: leave out snapshot=, or choose operations=('insert',)"
                 )
-        finally:
-            self._place = self._chunk = None
-            self._recent.clear()
-
-    async def _described(self, source: Wal) -> _Table:
-        rows = await self._role.fetch(_COLUMNS, *source.place)
-        key = sorted([row for row in rows if row[4] is not None], key=lambda row: int(row[4]))
-        if not key:
-            raise BrokerRefused(f"Postgres: table {source.table!r} has no primary key, which Wal(snapshot=True) needs")
-        condition, names = await self._role.row(_PUBLISHED, self._plan.publication, *source.place)
-        columns = tuple(Column(row[1], row[2], row[5], row[6]) for row in rows if not names or row[1] in names)
-        relation = Relation(rows[0][0], *source.place, "d", columns)
-        await self._reader.learn(relation)
-        return _Table(relation, tuple((row[1], row[3]) for row in key), condition)
-
-    async def _copy_chunk(self, table: _Table, after: Sequence[str] | None) -> list[str] | None:
-        """Copy one chunk, and wait until it is handled. Return the key of its last row, or None if there are no
-        more."""
-        losses = self._reader.losses
-        self._chunk = chunk = _Chunk(secrets.token_hex(8), asyncio.get_running_loop().create_future())
-        await self._role.fetch(_MARK, COPY_PREFIX, f"{chunk.token} begin")
-        rows = await self._role.fetch(table.sql(after is not None), *(after or ()))
-        chunk.rows = [table.row(row[len(table.key) : -1]) for row in rows]
-        if rows:
-            chunk.unseen = _unseen(rows[0][-1])
-        await self._role.fetch(_MARK, COPY_PREFIX, f"{chunk.token} end")
-        await chunk.delivered
-        await self._reader.copies_settled(losses)
-        return list(rows[-1][: len(table.key)]) if len(rows) == _CHUNK else None
+            after = (progress.after or [])[:width]
+            records = await sql.fetch(table.chunk_sql(bool(after), _CHUNK), *after)
+            head, rows, last = b"I" + oid.to_bytes(4) + b"N", [], None
+            for record in records:
+                values = [None if text is None else text.encode() for text in record[width:-1]]
+                row = ChangedRow("snapshot", relation, _NOWHERE, 0, head + packed_values(values))
+                rows.append((str(key_of(row)) if keyed else "\x1f".join(record[:width]), row))
+            if records:
+                last, self._unseen = list(records[-1][:width]), unseen_by(records[0][-1])
+                self._recent = [change for change in self._recent if self._unseen(change[0])]
+            token, shape = secrets.token_hex(8), msgspec.json.encode(table.shape).decode()
+            self._chunk = chunk = _Chunk(token.encode(), progress.started, rows, last, shape, asyncio.Future())
+            await sql.execute(_MARK, COPY_PREFIX, token)
+        return chunk
 
     # -- what the log says meanwhile
 
-    @property
-    def reads(self) -> bool:
-        """Whether changes matter now."""
-        return self._place is not None
-
-    def changed(self, row: ChangedRow) -> None:
-        """Note a change. Its row may be outdated in the current chunk, or in the next one."""
-        if (row.relation.schema, row.relation.table) != self._place:
+    def changed(self, row: ChangedRow, delivered: bool) -> None:
+        """Note a change. Its row may be outdated in the current chunk, or in a later one."""
+        xid = row.transaction.xid
+        if (row.relation.schema, row.relation.table) != self.place or not self._unseen(xid):
             return
-        chunk = self._chunk
-        if row.operation == "truncate" and chunk is not None:
-            chunk.rows = []
-        for image in row.images():
-            if image is not None:
-                key = key_of(row, image)
-                self._recent.append((row.transaction.xid, key))
-                if chunk is not None and chunk.changed is not None:
-                    chunk.changed.add(key)
+        if not delivered and row.operation != "delete":
+            return  # the subscriber gets this row only from the copy
+        if len(self._recent) >= _RECENT:
+            self._recent, self._forgot = [], True
+        old, new = row.images()
+        whole = new is None or UNCHANGED not in new
+        self._recent += [(xid, key_of(row, image), whole) for image in (old, new) if image is not None]
 
     def marked(self, message: LogicalMessage) -> None:
-        """Note a message around a chunk, and deliver the chunk at its end."""
+        """Deliver a chunk at its message."""
         chunk = self._chunk
-        if message.prefix != COPY_PREFIX or chunk is None:
-            return
-        token, _, what = message.content.decode().partition(" ")
-        if token != chunk.token:
-            return
-        if what == "begin":
-            chunk.changed = set()
+        if message.prefix != COPY_PREFIX or chunk is None or message.content != chunk.token or chunk.delivered.done():
             return
         self._chunk = None
-        changed = (chunk.changed or set()) | {key for xid, key in self._recent if chunk.unseen(xid)}
-        for number, row in enumerate(chunk.rows):
-            row.transaction, row.number = message.transaction, number
-        self._reader.put_copies([row for row in chunk.rows if key_of(row) not in changed], self._started)
-        if not chunk.delivered.done():
-            chunk.delivered.set_result(None)
-
-
-class _Table(msgspec.Struct):
-    """A table to copy, with the names and types of its primary key, and the publication's condition for rows."""
-
-    relation: Relation
-    key: tuple[tuple[str, str], ...]
-    condition: str | None
-
-    def sql(self, continues: bool) -> str:
-        """Return the statement for a chunk: the key as text, then all columns as the log has them."""
-        names = ", ".join(quoted(name) for name, _ in self.key)
-        texts = ", ".join(
-            f"case when {quoted(one)} is not null then format('%s', {quoted(one)}) end"
-            for one in [*(name for name, _ in self.key), *(column.name for column in self.relation.columns)]
-        )
-        values = ", ".join(f"${place}::text::{kind}" for place, (_, kind) in enumerate(self.key, 1))
-        conditions = [f"({names}) > ({values})"] if continues else []
-        if self.condition is not None:
-            conditions.append(f"({self.condition})")
-        where = f" where {' and '.join(conditions)}" if conditions else ""
-        table = f"{quoted(self.relation.schema)}.{quoted(self.relation.table)}"
-        snapshot = "(select pg_current_snapshot()::text)"
-        return f"select {texts}, {snapshot} from {table}{where} order by {names} limit {_CHUNK}"
-
-    def row(self, texts: Sequence[Any]) -> ChangedRow:
-        """Return a row in the form of an insert."""
-        parts = [b"I", struct.pack("!I", self.relation.oid), b"N", struct.pack("!h", len(texts))]
-        for text in texts:
-            if text is None:
-                parts.append(b"n")
-            else:
-                value = text.encode()
-                parts += (b"t", struct.pack("!i", len(value)), value)
-        return ChangedRow("snapshot", self.relation, _NOWHERE, 0, b"".join(parts))
-
-
-def _unseen(snapshot: str) -> Callable[[int], bool]:
-    """Return whether a snapshot does not see a transaction. `snapshot` is ``xmin:xmax:xip,..``, and the log has only
-    the last 32 bits of their numbers."""
-    _, end, running = snapshot.split(":")
-    known = {int(xid) % _XIDS for xid in running.split(",") if xid}
-    return lambda xid: xid in known or 0 <= (xid - int(end)) % _XIDS < _XIDS // 2
-
-
-_NOWHERE: Any = None  # until the chunk is delivered
+        changed = {key: whole for _, key, whole in self._recent}
+        usable = not self._forgot and all(changed.get(key, True) for key, _ in chunk.rows)
+        if usable:
+            for number, (_, row) in enumerate(chunk.rows):
+                row.transaction, row.number = message.transaction, number
+            rows = [(key, row) for key, row in chunk.rows if key not in changed]
+            self._reader.put_copies(rows, chunk.started.strftime("%Y%m%d%H%M%S%f"))
+        chunk.delivered.set_result(usable)

@@ -7,7 +7,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Any, cast
+from typing import Any, Literal, cast
 
 from streamfw.broker import Delivery, Subscription
 from streamfw.change import Operation
@@ -20,6 +20,8 @@ from .rows import RowDecoder, as_json, key_of
 
 __all__ = ["Feed", "WalDelivery"]
 
+_NEW = ord("N")  # the change has no old row
+
 
 class WalDelivery(Delivery, gc=False, kw_only=True):
     """A change on its way to a handler. `number`: its place among those of its reader. `shard`: which reader that is.
@@ -28,6 +30,10 @@ class WalDelivery(Delivery, gc=False, kw_only=True):
     number: int
     shard: int
     size: int
+    turn: int = 0
+    """Its place among the fetched changes of all shards."""
+    crosses: str | Literal[True] | None = None
+    """The other key whose order it is part of: the one that its row had before. True: all keys."""
 
     def stored_body(self) -> Any:
         """See `Delivery.stored_body`."""
@@ -73,6 +79,11 @@ class Feed:
         """Take a change."""
         key = key_of(row)
         self._add(row, len(row.data), row.transaction, number, identity, key, key or "")
+        if self._order == "key" and row.operation != "insert":
+            if row.operation == "truncate":
+                self._queue[-1].crosses = True
+            elif row.operation == "update" and row.data[5] != _NEW and (old := key_of(row, row.images()[0])) != key:
+                self._queue[-1].crosses = old
 
     def put_message(self, message: LogicalMessage, number: int, identity: str) -> None:
         """Take a message that stands in the log itself."""
@@ -121,6 +132,7 @@ class Feed:
                 kept.append(delivery)
         self._queue.clear()
         self._queue.extend(kept)
+        self.wake()  # these may have waited for a lost change
         for delivery in self.open.values():
             delivery.lost = True
         if self.open or self._held:

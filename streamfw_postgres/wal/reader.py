@@ -9,9 +9,6 @@ Theory of operation
 
     If only the connection was lost, the server also sends again what is still here. Those changes are skipped. They are
     lost if another process has the slot by then, or if the server was replaced by one with another history.
-
-    The log contains all tables of the publication. A change without a subscriber in this process is an error, because
-    it would be confirmed without having been handled.
 """
 
 from __future__ import annotations
@@ -28,17 +25,16 @@ import asyncpg
 from streamfw.broker import Health
 from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.signal import Signal
+from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 
-from .change import Wal
-from .columns import Columns
 from .copying import Copier
 from .feed import Feed
 from .history import read_history
 from .pgoutput import ChangedRow, Commit, LogicalMessage, Relation
 from .positions import Positions
-from .rows import key_of
-from .setup import LogServer, SlotPlan, SlotStatus, publication_sql, read_slots
+from .routes import Routes
+from .setup import LogServer, SlotPlan, SlotStatus, read_slots
 from .shards import Share
 from .stream import ReplicationStream
 
@@ -70,6 +66,7 @@ class LogReader:
         timeout: float,
         limit: int,
         copier: Callable[[LogReader], Copier],
+        routes: Routes,
     ) -> None:
         self.plan = plan
         self._copier = copier(self)
@@ -86,8 +83,9 @@ class LogReader:
         self._server, self._role, self.share = server, server.reader, share
         self._replicate, self._timeout, self._limit = replicate, timeout, limit
         self._feeds: dict[tuple[str, str], Feed] = {}
-        self._routes: dict[Relation, Feed] = {}  # of the tables in this session
-        self._columns = Columns(server.primary)
+        self._routes = routes
+        self._trouble = Trouble(log, f"reading slot {plan.slot}")
+        self._preparing: float | None = None  # since when changes wait for the database
         self._stream: ReplicationStream | None = None
         self._room = Signal()
         self._settled = asyncio.Event()
@@ -103,7 +101,7 @@ class LogReader:
 
     def attach(self, feed: Feed) -> None:
         """Add a source. Reading begins when all of the plan are there, or their changes would be missed."""
-        self._feeds[feed.wal.place] = feed
+        self._feeds[feed.wal.place] = self._routes.sources[feed.wal.place] = feed
         if self.complete:
             self._restart()  # if one was paused, its changes have to come again
 
@@ -166,10 +164,10 @@ class LogReader:
             except BrokerError as error:
                 if isinstance(error.__cause__, asyncpg.ObjectInUseError):  # another process was faster
                     continue
-                self._tell(error)
+                self._tell(self._explained(error))
                 if not error.transient:
                     return
-                log.warning("%s: %s; trying again", self.plan.slot, error)
+                self._trouble.failed(error)
                 pause = min(2 * pause, 5.0)
             except Exception as error:
                 log.exception("reading the log of %s", self.plan.slot)
@@ -180,6 +178,15 @@ class LogReader:
             self.share.leave(self.plan.shard)
             await self._let_others_try()
             await asyncio.sleep(pause * random.uniform(0.75, 1.25))
+
+    def _explained(self, error: BrokerError) -> BrokerError:
+        cause = error.__cause__
+        if not isinstance(cause, asyncpg.UndefinedObjectError) or "pgoutput" not in (cause.context or ""):
+            return error
+        return BrokerRefused(
+            f"{error}. The server cannot send changes from a time without the publication: skip them with "
+            f"`select pg_drop_replication_slot('{self.plan.slot}')`, and read the tables with Wal(.., snapshot=True)"
+        )
 
     async def _let_others_try(self) -> None:
         """Unlock the slot after an error, unless changes are still here."""
@@ -245,14 +252,16 @@ class LogReader:
                 "messages": "true",
             }
             self._routes.clear()
+            await self._copier.check_slot(self._server)
             await stream.start(self.plan.slot, options, self._positions.confirmed)
             self._stream, self._pid, self._distributing = stream, connection.get_server_pid(), False
             self._tell(None)
             self._confirm()
-            copied = [source for source in self.plan.sources if isinstance(source, Wal) and source.snapshot]
+            copied = [source for source in self.plan.tables if source.snapshot]
             beside = [asyncio.create_task(self._copier.run(copied)), asyncio.create_task(self._watch())]
             beside.append(asyncio.create_task(self._vouch()))
-            leaving.add_done_callback(lambda _: stream.arrived.set())
+            for task in (leaving, *beside):
+                task.add_done_callback(lambda _: stream.arrived.set())
             while not leaving.done():
                 await self._distribute(stream)
                 for task in beside:
@@ -284,12 +293,9 @@ class LogReader:
         dropped and created again is a new one."""
         while True:
             (self.status,) = await read_slots(self._role, self.plan.slot) or (None,)
-            if missing := await publication_sql(self._server.primary, self.plan):
-                raise BrokerRefused(
-                    f"Postgres: publication {self.plan.publication!r} has changed, so changes are missed: execute "
-                    f"`{'; '.join(missing)}`, and read the table again with `streamfw postgres copy`"
-                )
+            await self._routes.review()
             await asyncio.sleep(_STATUS)
+            self._trouble.worked()
 
     async def _vouch(self) -> None:
         """Tell the pumps how long the changes are surely ours. The server gives the slot to another process if it does
@@ -333,15 +339,20 @@ class LogReader:
             await self._room.wait_for(1.0)
             return
         self._distributing = True
-        for event in stream.take(_GROUP):
+        events, self._preparing = stream.take(_GROUP), time.monotonic()
+        try:
+            count = await self._routes.prepare(events, self._copier.place)
+        finally:
+            self._preparing = None
+        if count < len(events):
+            stream.put_back(events[count:])
+            del events[count:]
+        for event in events:
             if isinstance(event, ChangedRow):
                 self._put(event)
             elif isinstance(event, Commit):
                 self._positions.end_transaction(event.end)
-            elif isinstance(event, Relation):
-                self._hold()
-                await self.learn(event)
-            else:
+            elif isinstance(event, LogicalMessage):
                 self._copier.marked(event)
                 self._put_message(event)
         self._hold()
@@ -353,15 +364,17 @@ class LogReader:
         positions, place = self._positions, row.transaction.lsn
         if not positions.is_new(place, row.number):
             return  # it is here since before the connection was lost
-        feed = self._routes.get(row.relation) or self._feed_of(row.relation)
-        if self._copier.reads:
-            self._copier.changed(row)
+        feed = self._routes.feeds[row.relation]
+        if feed is None:
+            return
+        if self._copier.place is not None:
+            self._copier.changed(row, row.operation in feed.operations)
         if row.operation in feed.operations:
             self._fresh += len(row.data)
             feed.put(row, positions.number(), positions.identity(place, row.number))
 
     def _put_message(self, message: LogicalMessage) -> None:
-        feed, place = self._feeds.get(("", message.prefix)), message.transaction.lsn
+        feed, place = self._routes.sources.get(("", message.prefix)), message.transaction.lsn
         if feed is not None and self._positions.is_new(place, message.number):
             self._fresh += len(message.content)
             feed.put_message(message, self._positions.number(), self._positions.identity(place, message.number))
@@ -375,26 +388,19 @@ class LogReader:
             for feed in self._feeds.values():
                 feed.wake()
 
-    def _feed_of(self, relation: Relation) -> Feed:
-        feed = self._feeds.get((relation.schema, relation.table))
-        if feed is None:
-            publication = self.plan.publication
-            raise BrokerRefused(
-                f"Postgres: table {relation.name!r} is in publication {publication!r}, and no subscriber of this "
-                "process takes its changes, so they would be lost: run all subscribers of the slot together, give them "
-                f'slots of their own, or execute `alter publication "{publication}" drop table {relation.name}`'
-            )
-        return feed
-
-    def put_copies(self, rows: Sequence[ChangedRow], started: str) -> None:
-        """Share out copied rows. `started`: identifies the copy, because a row may be copied again on request."""
-        for row in rows:
-            identity = f"{self._positions.history.system:x}.{started}.{row.relation.name}.{key_of(row)}"
+    def put_copies(self, rows: Sequence[tuple[str, ChangedRow]], started: str) -> None:
+        """Share out copied rows, with their keys. `started`: identifies the copy, because a row may be copied again."""
+        for key, row in rows:
+            identity = f"{self._positions.history.system:x}.{started}.{row.relation.name}.{key}"
             self._fresh += len(row.data)
-            self._feed_of(row.relation).put(row, self._positions.number(), identity)
+            self._routes.sources[row.relation.schema, row.relation.table].put(row, self._positions.number(), identity)
 
-    def health(self, max_retained: int) -> Health:
-        """Return whether the log is read. `max_retained`: bytes that the server may keep for the slot."""
+    def begun(self) -> float:
+        """See `Positions.begun`."""
+        return self._positions.begun()
+
+    def health(self, max_retained: int, max_stall: float) -> Health:
+        """Return whether the log is read. See `Wal` for the limits."""
         if self.error is not None:
             return Health(False, str(self.error))
         if not self.complete:
@@ -403,6 +409,10 @@ class LogReader:
             return Health(True, "standing by: another process reads the log")
         if self._stream is None:
             return Health(False, "the log is not read yet")
+        if self._routes.broken is not None:
+            return Health(False, self._routes.broken)
+        if (since := self._preparing) is not None and time.monotonic() - since > max_stall:
+            return Health(False, f"slot {self.plan.slot!r} does not move: it waits for a locked table, or a standby")
         slot = self.status
         if slot is not None and slot.status == "unreserved":
             return Health(False, f"the server may soon remove what slot {slot.name!r} needs (max_slot_wal_keep_size)")
@@ -420,7 +430,4 @@ class LogReader:
 
     async def learn(self, relation: Relation) -> None:
         """Find out how to read the columns of a table, and what identifies its rows."""
-        await self._columns.complete(relation)
-        if (feed := self._feeds.get((relation.schema, relation.table))) is not None:
-            feed.check(relation)
-            self._routes[relation] = feed
+        await self._routes.learn(relation)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
@@ -19,8 +18,9 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from .change import LogSource
 from .copying import Copier
 from .reader import LogReader
+from .routes import Routes
 from .rows import RowDecoder
-from .setup import CREATE_SLOT, LogServer, SlotPlan, create, missing_sql, plans_of
+from .setup import LogServer, Needs, create, needs_of, plans_of
 from .shards import Share
 from .source import WalSource
 from .values import SESSION
@@ -30,12 +30,14 @@ if TYPE_CHECKING:
 
 __all__ = ["LogReaders"]
 
-log = logging.getLogger("streamfw.postgres")
-
 _SILENT: Final = 10.0  # seconds without a sign of the other side, on both sides
 _STANDBY: Final = 60.0  # seconds for a statement there, because creating a slot waits for the primary
 _COPYING: Final = 600.0  # seconds for one chunk, because a publication may leave out most of the rows before it
 _LIMIT: Final = 16 * 1024 * 1024  # bytes of changes that wait
+# Values such as a regclass depend on the search path, and have to be the same in the log and in a copy.
+_VALUES: Final = {**SESSION, "search_path": "pg_catalog"}
+# A policy raises an error instead of hiding rows. A chunk's lock is not held while a standby is waited for.
+_TABLES: Final = {**_VALUES, "row_security": "off", "synchronous_commit": "local"}
 
 
 class _Host(Protocol):
@@ -94,12 +96,19 @@ class LogReaders:
         assert isinstance(wal, LogSource)
         if (wal, subscription.group) not in self._expected:
             self._expected.append((wal, subscription.group))
-        readers = []
-        for plan in plans_of(self._expected):
-            if wal in plan.sources and plan.slot == wal.slot_of(subscription.group, plan.shard):
-                if plan.slot not in self._readers:
-                    self._readers[plan.slot] = await self._reader(plan, wal.slot_of(subscription.group))
-                readers.append(self._readers[plan.slot])
+        plans = [
+            plan
+            for plan in plans_of(self._expected)
+            if wal in plan.sources and plan.slot == wal.slot_of(subscription.group, plan.shard)
+        ]
+        if self._role is None:
+            self._role = self._host.dedicated("looking after the log")
+        server = self.server(self._role)
+        for needs in await needs_of(server, [plan for plan in plans if plan.slot not in self._readers]):
+            self._check(needs)
+            await create(server, needs)
+            self._readers[needs.plan.slot] = self._reader(server, needs, wal.slot_of(subscription.group))
+        readers = [self._readers[plan.slot] for plan in plans]
         decoder = self._decoders.get((subscription.name, subscription.group))
         source = WalSource(subscription, readers, decoder, self._closed)
         self.sources.append(source)
@@ -107,28 +116,29 @@ class LogReaders:
             reader.attach(feed)
         return source
 
-    async def _reader(self, plan: SlotPlan, first: str) -> LogReader:
+    def _check(self, needs: Needs) -> None:
+        """Raise `BrokerRefused` if something is missing that a start must not create."""
+        listed, found = "; ".join(needs.statements), needs.publication
+        if needs.ready and found.entries.keys() - found.tables.keys():
+            for source in found.added.values():
+                if source.slot is None and source.publication is None and not source.snapshot:
+                    raise BrokerRefused(
+                        f"Postgres: table {source.table!r} was replaced by another one, whose changes until now are "
+                        f"missed: execute `{listed}` to accept that, or read its rows with Wal(.., snapshot=True)"
+                    )
+        if listed and not self._host.settings.migrates:
+            raise BrokerRefused(
+                f"Postgres: the log is not prepared for {needs.plan.slot!r}: run `streamfw postgres wal --app "
+                f"MODULE:APP` or `streamfw capture FILE --create`, or execute: {listed}"
+            )
+
+    def _reader(self, server: LogServer, needs: Needs, first: str) -> LogReader:
         """Return a new reader. `first`: the slot of the first shard."""
-        if self._role is None:
-            self._role = self._host.dedicated("looking after the log")
-        server = self.server(self._role)
-        if missing := await missing_sql(server, plan):
-            if not self._host.settings.migrates:
-                listed = "; ".join(missing)
-                raise BrokerRefused(
-                    f"Postgres: the log is not prepared for {plan.slot!r}: run `streamfw postgres wal --app "
-                    f"MODULE:APP` or `streamfw capture FILE --create`, or execute: {listed}"
-                )
-            only_slot = len(missing) == 1 and CREATE_SLOT in missing[0]
-            if await create(server, missing) and only_slot and plan.publication == plan.slot:
-                log.warning(
-                    "replication slot %s was created again: its subscribers have missed all changes since it was "
-                    "dropped, or since the server was replaced by a standby; `streamfw postgres copy` reads a table "
-                    "again",
-                    plan.slot,
-                )
-        host = self._host
-        copying = self._copying[plan.slot] = host.dedicated("copying tables", _COPYING, session=dict(SESSION))
+        host, plan = self._host, needs.plan
+        copying = self._copying[plan.slot] = host.dedicated("copying tables", _COPYING, session=_TABLES)
+        routes = Routes(plan, server.primary, copying)
+        for text in (*needs.publication.broken, *needs.publication.warnings):
+            routes.warn(text)
         share = self._shares.get(first)
         if share is None:
             limit = {"idle_session_timeout": f"{_SILENT:g}s"}
@@ -138,12 +148,12 @@ class LogReaders:
         def copier(reader: LogReader) -> Copier:
             return Copier(reader, copying, host.settings.schema, plan, partial(host.require, COPIES))
 
-        return LogReader(plan, server, share, self._replicate, _SILENT, _LIMIT, copier)
+        return LogReader(plan, server, share, self._replicate, _SILENT, _LIMIT, copier, routes)
 
     async def _replicate(self, purpose: str) -> asyncpg.Connection:
         # The role may have limits of its own, which would end the stream.
         limits = {"wal_sender_timeout": f"{_SILENT:g}s", "statement_timeout": "0", "idle_session_timeout": "0"}
-        return await self._database.replicate(purpose, {**SESSION, **limits})
+        return await self._database.replicate(purpose, {**_VALUES, **limits})
 
     async def _closed(self, source: WalSource) -> None:
         self.sources = [one for one in self.sources if one is not source]

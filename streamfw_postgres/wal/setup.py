@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Final
 
 import asyncpg
@@ -12,45 +14,41 @@ import msgspec
 from streamfw.broker import Subscription
 from streamfw.brokerkit.cancellation import ended
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
-from streamfw_postgres.schema.identifiers import quoted
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
-from .change import OPERATIONS, LogSource, Wal
-from .shards import filter_of, modulus_of
+from .change import LogSource, Wal
+from .publications import Review, note_slot, publish, review
 
 __all__ = [
-    "CREATE_SLOT",
+    "AS_STANDBY",
     "DROP_SLOT_SQL",
     "LogServer",
+    "Needs",
     "SlotPlan",
     "SlotStatus",
     "create",
-    "missing_sql",
+    "needs_of",
     "plans_of",
     "read_slots",
     "slot_mistakes",
 ]
 
+log = logging.getLogger("streamfw.postgres")
+AS_STANDBY: Final = (
+    "synchronous_standby_names has '*', so the reader of the log counts as a synchronous standby. Commits may wait for "
+    "its handlers, and reach no real standby: list the standbys by name"
+)
 _SERVER: Final = """
 select current_setting('wal_level'), (select rolreplication or rolsuper from pg_roles where rolname = current_user),
   current_setting('max_replication_slots')::int - (select count(*) from pg_replication_slots),
   current_setting('server_version_num')::int / 10000,
-  pg_is_in_recovery() and not current_setting('hot_standby_feedback')::bool"""
-# $1 schemas, $2 tables. Returns for each table whether it exists, and whether updates and deletes can name its rows.
-_TABLES: Final = """
-select c.oid is not null, c.relreplident in ('f', 'i') or c.relreplident = 'd' and exists (
-    select from pg_index i where i.indrelid = c.oid and i.indisprimary)
-from unnest($1::text[], $2::text[]) with ordinality u (nspname, relname, place)
-left join pg_namespace n on n.nspname = u.nspname
-left join pg_class c on c.relnamespace = n.oid and c.relname = u.relname and c.relkind in ('r', 'p')
-order by place"""
-_PUBLICATION: Final = """
-select array_remove(array[case when pubinsert then 'insert' end, case when pubupdate then 'update' end,
-  case when pubdelete then 'delete' end, case when pubtruncate then 'truncate' end], null),
-  array(select schemaname || '.' || tablename from pg_publication_tables where pubname = $1),
-  array(select coalesce(to_jsonb(p) ->> 'rowfilter', '') from pg_publication_tables p where pubname = $1)
-from pg_publication where pubname = $1"""
-_SLOT: Final = "select plugin, database = current_database(), wal_status from pg_replication_slots where slot_name = $1"
+  pg_is_in_recovery() and not current_setting('hot_standby_feedback')::bool,
+  current_setting('synchronous_standby_names') like '%*%' and not pg_is_in_recovery()"""
+# Always fails for its position, but the server checks the right to use slots first.
+_MAY_REPLICATE: Final = "select pg_replication_slot_advance($1, '0/0')"
+_SLOT: Final = """
+select plugin, database = current_database(), wal_status, confirmed_flush_lsn is not null
+from pg_replication_slots where slot_name = $1"""
 _SLOTS: Final = """
 select slot_name::text, coalesce(plugin::text, slot_type), coalesce(database::text, ''), active,
   coalesce(wal_status, ''),
@@ -66,7 +64,6 @@ _FILTERS: Final = 15
 _STANDBY_SLOTS: Final = 16
 _CREATED_MEANWHILE: Final = (asyncpg.DuplicateObjectError, asyncpg.UniqueViolationError)
 _LOST: Final = "lost"
-CREATE_SLOT: Final = "select pg_create_logical_replication_slot("
 _REPLAYED: Final = 60.0  # seconds that a standby may be behind, or wait for a transaction
 
 
@@ -90,6 +87,26 @@ class SlotPlan(msgspec.Struct, frozen=True):
     sources: tuple[LogSource, ...]
     shard: int = 0
     shards: int = 1
+
+    @property
+    def tables(self) -> list[Wal]:
+        """The sources that are tables."""
+        return [source for source in self.sources if isinstance(source, Wal)]
+
+
+class Needs(msgspec.Struct, frozen=True):
+    """The things that a plan lacks on the server. `slot`: the statement that creates it. `ready`: the slot exists, and
+    its creation has ended."""
+
+    plan: SlotPlan
+    publication: Review
+    slot: str | None
+    ready: bool = False
+
+    @property
+    def statements(self) -> list[str]:
+        """The SQL that creates them."""
+        return [*self.publication.missing, *([self.slot] if self.slot else [])]
 
 
 class SlotStatus(msgspec.Struct, frozen=True):
@@ -150,10 +167,17 @@ async def read_slots(role: DedicatedConnection, name: str | None = None) -> Sequ
     return [SlotStatus(*row) for row in await role.fetch(_SLOTS, name)]
 
 
-async def missing_sql(server: LogServer, plan: SlotPlan) -> list[str]:
-    """Return the statements that create what is missing. Raises `BrokerRefused` for what they cannot change, and other
+async def needs_of(server: LogServer, plans: Iterable[SlotPlan]) -> list[Needs]:
+    """Return what is missing, and change nothing. Raises `BrokerRefused` for what `create` cannot mend, and other
     errors of `BrokerError`."""
-    level, may_replicate, free, version, is_ignored = await server.reader.row(_SERVER)
+    found: list[Needs] = []
+    for plan in plans:
+        found.append(await _needs_of(server, plan, sum(one.slot is not None for one in found)))
+    return found
+
+
+async def _needs_of(server: LogServer, plan: SlotPlan, reserved: int) -> Needs:
+    level, may_replicate, free, version, is_ignored, as_standby = await server.reader.row(_SERVER)
     if server.is_standby and version < _STANDBY_SLOTS:
         raise BrokerRefused(f"Postgres: log_host= needs Postgres {_STANDBY_SLOTS}, and this is {version}")
     if is_ignored:
@@ -169,11 +193,13 @@ async def missing_sql(server: LogServer, plan: SlotPlan) -> list[str]:
             "`alter system set wal_level = logical`, and restart the server"
         )
     if not may_replicate:
-        raise BrokerRefused("Postgres: the user may not read the log: execute `alter role <user> replication`")
-    publishing = await publication_sql(server.primary, plan)
+        await _check_right(server.reader, plan.slot)
+    publication = await server.primary.run(partial(review, plan))
+    if as_standby:
+        publication.warnings.append(AS_STANDBY)
     found = await server.reader.fetch(_SLOT, plan.slot)
     if not found:
-        if free < 1:
+        if free <= reserved:
             raise BrokerRefused(
                 "Postgres: all replication slots are in use: raise max_replication_slots, or drop one that nobody "
                 "reads; see `streamfw postgres slots`"
@@ -183,8 +209,9 @@ async def missing_sql(server: LogServer, plan: SlotPlan) -> list[str]:
             raise BrokerRefused(f"Postgres: Wal(failover=True) needs Postgres {_FAILOVER_SLOTS}, and this is {version}")
         kept = ", failover => true" if failover else ""
         where = "/* on the standby */ " if server.is_standby else ""
-        return [*publishing, f"{where}{CREATE_SLOT}'{plan.slot}', 'pgoutput'{kept})"]
-    ((plugin, here, status),) = found
+        creating = f"{where}select pg_create_logical_replication_slot('{plan.slot}', 'pgoutput'{kept})"
+        return Needs(plan, publication, creating)
+    ((plugin, here, status, ready),) = found
     if plugin != "pgoutput" or not here:
         raise BrokerRefused(
             f"Postgres: replication slot {plan.slot!r} belongs to another database or program of this server: choose "
@@ -196,74 +223,51 @@ async def missing_sql(server: LogServer, plan: SlotPlan) -> list[str]:
             "of the log (max_slot_wal_keep_size). Changes since then are lost. To continue, execute "
             f"`select pg_drop_replication_slot('{plan.slot}')`, and read the tables again: Wal(.., snapshot=True)"
         )
-    return publishing
+    return Needs(plan, publication, None, ready)
 
 
-async def publication_sql(role: DedicatedConnection, plan: SlotPlan) -> list[str]:
-    """Return the statements that add what the publication lacks. Raises what `missing_sql` raises."""
-    name, wanted_tables = quoted(plan.publication), [source for source in plan.sources if isinstance(source, Wal)]
-    places = [source.place for source in wanted_tables]
-    operations = [one for one in OPERATIONS if any(one in source.published for source in wanted_tables)]
-    tables = await role.fetch(_TABLES, [schema for schema, _ in places], [table for _, table in places])
-    for source, (exists, named) in zip(wanted_tables, tables, strict=True):
-        if not exists:
-            raise BrokerRefused(f"Postgres: there is no table {source.table!r}")
-        if not named and {"update", "delete"} & {*operations}:
-            # Otherwise its updates would fail from then on.
+async def _check_right(role: DedicatedConnection, slot: str) -> None:
+    """Ask the server, because managed ones grant the right by a role such as ``rds_replication``."""
+    try:
+        await role.fetch(_MAY_REPLICATE, slot)
+    except BrokerRefused as error:
+        if isinstance(error.__cause__, asyncpg.InsufficientPrivilegeError):
+            user = await role.value("select quote_ident(current_user)")
             raise BrokerRefused(
-                f"Postgres: table {source.table!r} has no primary key, so its updates and deletes cannot be published: "
-                f"execute `alter table {_quoted(source)} replica identity full`, or choose "
-                f"Wal({source.table!r}, operations=('insert',))"
+                f"Postgres: the user may not read the log: execute `alter role {user} replication`, or grant your "
+                f"provider's role for it, such as rds_replication. The server says: {error.__cause__.args[0]}"
+            ) from error
+
+
+async def create(server: LogServer, needs: Needs) -> None:
+    """Create what is missing, and warn of changes that were missed. Another process may do the same at this moment.
+    Raises `BrokerError`."""
+    plan, before, ready = needs.plan, needs.publication, needs.ready
+    if before.missing:
+        before = await server.primary.run(partial(publish, plan))
+        for source in before.added.values() if ready else ():
+            log.warning(
+                "table %r was not in publication %s, because it is new there or was replaced. Its changes until now "
+                "are missed; Wal(.., snapshot=True) delivers its rows",
+                source.table,
+                plan.publication,
             )
-    found = await role.fetch(_PUBLICATION, plan.publication)
-    entries = {source.place: _quoted(source) for source in wanted_tables}
-    if plan.shards > 1 and (not found or len(found[0][1]) < len(entries)):
-        for place in entries:
-            entries[place] += f" where ({await filter_of(role, place, plan.shard, plan.shards)})"
-    if not found:
-        if not wanted_tables:  # messages belong to no publication, but the server wants one
-            return [f"create publication {name}"]
-        listed, wanted = ", ".join(entries.values()), ", ".join(operations)
-        # The changes of a partitioned table have its own name, and not that of a partition.
-        options = f"publish = '{wanted}', publish_via_partition_root = true"
-        return [f"create publication {name} for table {listed} with ({options})"]
-    ((published, known, filters),) = found
-    for expression in filters:
-        count = modulus_of(expression) or 1
-        if count != plan.shards:
-            raise BrokerRefused(
-                f"Postgres: the changes of slot {plan.slot!r} are divided into {count} shards, and the app has shards="
-                f"{plan.shards}, so some would be missed: use shards={count}, or choose another name with Wal(slot=..)"
-            )
-    sql = [
-        f"alter publication {name} add table {one}" for place, one in entries.items() if ".".join(place) not in known
-    ]
-    if not set(operations) <= set(published):
-        both = ", ".join(one for one in OPERATIONS if one in {*published, *operations})
-        sql.append(f"alter publication {name} set (publish = '{both}')")
-    return sql
-
-
-def _quoted(source: Wal) -> str:
-    return ".".join(map(quoted, source.place))
-
-
-async def create(server: LogServer, statements: Iterable[str]) -> list[str]:
-    """Execute what is missing. Return the statements that have changed something, because another process may do the
-    same at this moment. Raises `BrokerError`."""
-    done: list[str] = []
-    for sql in statements:
+    if needs.slot is not None:
         try:
-            if server.is_standby and CREATE_SLOT in sql:
-                await _create_on_standby(server, sql)
-            else:
-                await server.primary.fetch(sql)
+            await (_create_on_standby(server, needs.slot) if server.is_standby else server.primary.fetch(needs.slot))
         except BrokerError as error:
             if not isinstance(error.__cause__, _CREATED_MEANWHILE):
                 raise
-        else:
-            done.append(sql)
-    return done
+            return
+        ready = True
+        if before.ours and not before.fresh and plan.publication == plan.slot:
+            log.warning(
+                "replication slot %s was created again: its subscribers have missed all changes since it was dropped, "
+                "or since the server was replaced by a standby; Wal(.., snapshot=True) reads a table again",
+                plan.slot,
+            )
+    if ready and before.fresh:
+        await server.primary.run(partial(note_slot, plan))
 
 
 async def _create_on_standby(server: LogServer, sql: str) -> None:

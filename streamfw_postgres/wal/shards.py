@@ -21,6 +21,8 @@ import hashlib
 import time
 from typing import Final
 
+import asyncpg
+
 from streamfw.errors import BrokerError, BrokerRefused
 from streamfw_postgres.schema.identifiers import quoted
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
@@ -46,16 +48,16 @@ select a.attname::text, format_type(a.atttypid, null), (
   where o.opcdefault and o.opcintype = case b.oid when 'varchar'::regtype then 'text'::regtype else b.oid end)
 from pg_namespace n join pg_class c on c.relnamespace = n.oid and c.relname = $2
 join pg_index i on i.indrelid = c.oid and case when c.relreplident = 'i' then i.indisreplident else i.indisprimary end
-join pg_attribute a on a.attrelid = c.oid and a.attnum = any(i.indkey)
+join pg_attribute a on a.attrelid = c.oid and a.attnum = any(i.indkey[:i.indnkeyatts - 1])
 join pg_type t on t.oid = a.atttypid join pg_type b on b.oid = coalesce(nullif(t.typbasetype, 0), t.oid)
 where n.nspname = $1 order by array_position(i.indkey::int[], a.attnum::int)"""
 _POSITIVE: Final = 2**63 - 1
 
 
-async def filter_of(role: DedicatedConnection, place: tuple[str, str], shard: int, count: int) -> str:
+async def filter_of(sql: asyncpg.Connection, place: tuple[str, str], shard: int, count: int) -> str:
     """Return the filter for the rows of a shard. Raises `BrokerRefused` for a table without a usable key."""
     name = ".".join(place)
-    key = await role.fetch(_KEY, *place)
+    key = await sql.fetch(_KEY, *place)
     if not key:
         raise BrokerRefused(f"Postgres: table {name!r} has no primary key, which Wal(shards=) needs")
     hashes = []

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import sys
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from itertools import chain
 from typing import cast
 
 from streamfw.broker import Delivery, Health, Settlement, Source, Subscription
@@ -36,10 +40,15 @@ class WalSource(Source):
         shared = self._queue, self._arrived, dict[int, tuple[float, Callable[[], None]]]()
         self.feeds = [Feed(subscription, shard, decoder, *shared) for shard, _ in enumerate(self.readers)]
         self._stopped = self._closed = False
+        self._crossing: list[WalDelivery] = []  # fetched changes that are in the order of other keys too
+        self._turn = 0
+        self._busy_since, self._finished = 0.0, 0  # the end of the last idle time, and the changes settled since
+        self._oldest: tuple[WalDelivery | None, float] = None, 0.0  # the first unsettled change, and since when it is
+        self._ends: list[float] | None = None  # per shard, the number before which a drain finishes the changes
 
     async def fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
         """See `Source.fetch`."""
-        while not self._queue:
+        while self._stopped or not self._queue or self._must_wait(self._queue[0]):
             if self._closed:
                 raise BrokerClosed(f"the source of {self.subscription!r} was closed")
             if self._stopped:
@@ -49,18 +58,75 @@ class WalSource(Source):
                     raise reader.error
             self._arrived.clear()
             await self._arrived.wait()
+        self._busy_since = self._busy_since or time.monotonic()
+        return self._take(limit, max_bytes)
+
+    def _take(self, limit: int, max_bytes: int) -> list[WalDelivery]:
+        """Take changes from the queue. Stops at one that must wait."""
         taken: list[WalDelivery] = []
-        size = 0
-        while self._queue and len(taken) < limit:
-            size += self._queue[0].size
+        size, queue, crossing = 0, self._queue, self._crossing
+        while queue and len(taken) < limit:
+            change = queue[0]
+            size += change.size
             if taken and size > max_bytes:
                 break
-            taken.append(self._queue.popleft())
+            if crossing or change.crosses is not None:
+                if self._must_wait(change, taken):
+                    break
+                if change.crosses is not None:
+                    crossing.append(change)
+            taken.append(queue.popleft())
+        if len(self.feeds) > 1:
+            for change in taken:
+                change.turn = self._turn = self._turn + 1
         for shard, (feed, reader) in enumerate(zip(self.feeds, self.readers, strict=True)):
             theirs = taken if len(self.feeds) == 1 else [one for one in taken if one.shard == shard]
             feed.open.update({delivery.number: delivery for delivery in theirs})
             reader.taken(len(theirs), sum(delivery.size for delivery in theirs))
+        self._note_oldest()
         return taken
+
+    def _must_wait(self, change: WalDelivery, taken: Sequence[WalDelivery] = ()) -> bool:
+        """Return whether a change could overtake another one. The pump keeps only the order within each lane."""
+        if self._crossing and not taken:
+            self._crossing[:] = filter(self._is_open, self._crossing)
+        other = change.crosses
+        if any(one.crosses in (True, change.key, other) for one in self._crossing):
+            return True
+        if other is None:
+            return False
+        return any(other is True or one.key == other for one in chain(self.feeds[change.shard].open.values(), taken))
+
+    def _is_open(self, change: WalDelivery) -> bool:
+        return change.number in self.feeds[change.shard].open
+
+    def _note_oldest(self) -> None:
+        oldest = None
+        for feed in self.feeds:
+            first = next(iter(feed.open.values()), None)
+            if first is not None and (oldest is None or first.turn < oldest.turn):
+                oldest = first
+        if oldest is not self._oldest[0]:
+            self._oldest = oldest, time.monotonic()
+
+    def holds_back(self, delivery: Delivery) -> bool:
+        """See `Source.holds_back`. A transaction is repeated as a whole, so its remaining changes count too."""
+        change = cast(WalDelivery, delivery)
+        return self._ends is not None and change.number < self._ends[change.shard]
+
+    def remainder(self, seconds: float) -> Sequence[Delivery]:
+        """See `Source.remainder`. These are the other changes of transactions that have begun. If the time is too
+        short for them, none is handled, because each would be one more that is repeated."""
+        queue = self._queue
+        if self._ends is None:
+            ends = self._ends = [end if (end := reader.begun()) < math.inf else 0 for reader in self.readers]
+            left = sum(map(self.holds_back, chain(queue, *(feed.open.values() for feed in self.feeds))))
+            if self._finished and left * (time.monotonic() - self._busy_since) / self._finished > seconds:
+                self._ends = [0] * len(ends)
+        wanted = list(filter(self.holds_back, queue))
+        queue.clear()  # the others stay unsettled, and go to the next reader
+        queue.extend(wanted)
+        return self._take(len(queue), sys.maxsize)
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
         """See `Source.settle`. Durable when the server has the position."""
@@ -79,6 +145,12 @@ class WalSource(Source):
         for reader, settled in zip(self.readers, numbers, strict=True):
             if settled:
                 reader.settle(settled)
+        self._note_oldest()
+        self._finished += len(settlements)
+        if self._queue:
+            self._arrived.set()  # its first change may have waited for these
+        elif self._oldest[0] is None:
+            self._busy_since, self._finished = 0.0, 0
         return errors
 
     async def stop(self) -> None:
@@ -100,7 +172,17 @@ class WalSource(Source):
         """See `Source.health`."""
         if self._closed:
             return Health(False, "closed")
-        states = [reader.health(self._wal.max_retained) for reader in self.readers]
+        oldest, since = self._oldest
+        if oldest is not None and self._is_open(oldest):
+            seconds = time.monotonic() - since
+            if seconds > self._wal.max_stall / (10 if oldest.attempt > 1 else 1):
+                return Health(
+                    False,
+                    f"slot {self.readers[oldest.shard].plan.slot!r} does not move: its oldest change has not ended for "
+                    f"{seconds:.0f} s (attempt {oldest.attempt}). Mend the handler, set attempts= to make the change a "
+                    "dead letter, or raise max_stall=",
+                )
+        states = [reader.health(self._wal.max_retained, self._wal.max_stall) for reader in self.readers]
         wrong = [state for state in states if not state.ok]
         # With shards, other processes read some of them.
         return wrong[0] if wrong else min(states, key=lambda state: bool(state.detail))

@@ -124,6 +124,10 @@ class ReplicationStream(asyncio.Protocol):
             self._resume(_FULL)
         return taken
 
+    def put_back(self, events: list[Event]) -> None:
+        """Return the last events that were taken."""
+        self.events.extendleft((event, 0) for event in reversed(events))
+
     # -- sending
 
     def _send(self, kind: bytes, content: bytes) -> None:

@@ -1,0 +1,170 @@
+"""Reads rows from a table, with the texts that the log has for their values.
+
+Keys are compared with the operators of their index, named with their schema. A bare ``>`` would miss those of an
+extension such as ``citext``, and disagree with ``order by``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
+
+import asyncpg
+import msgspec
+
+from streamfw.errors import BrokerRefused
+from streamfw_postgres.schema.identifiers import quoted
+
+from .change import Wal
+from .identities import GENERATED
+from .pgoutput import Column, Relation
+
+__all__ = ["Table", "check_readable", "describe", "lock", "texts_of", "unseen_by"]
+
+_XIDS: Final = 2**32
+_NAME: Final = """
+select case relkind when 'r' then 'only ' else '' end || oid::regclass::text from pg_class where oid = $1"""
+_ACCESS: Final = """
+select quote_ident(current_user), oid::regclass::text, row_security_active(oid),
+  has_any_column_privilege(oid, 'select'), exists (select from pg_index where indrelid = c.oid and indisprimary)
+from pg_class c where oid = $1"""
+# $1 table, $2 publication. Columns that older servers lack are read by way of JSON.
+_TABLE: Final = """
+select n.nspname::text, c.relname::text, c.relreplident::text, t.facts ->> 'rowfilter',
+  array(select jsonb_array_elements_text(nullif(t.facts -> 'attnames', 'null')))
+from pg_class c join pg_namespace n on n.oid = c.relnamespace
+left join lateral (select to_jsonb(p) from pg_publication_tables p
+  where pubname = $2 and schemaname = n.nspname and tablename = c.relname) t (facts) on true
+where c.oid = $1"""
+_COLUMNS: Final = """
+select attname::text as name, atttypid, atttypmod, attnum, attgenerated <> '' as generated,
+  atthasdef or atthasmissing or attnotnull as filled
+from pg_attribute where attrelid = $1 and attnum > 0 and not attisdropped order by attnum"""
+# $1 table. The columns of its primary key and of its identity index. Domains are resolved to their base type.
+_KEYS: Final = """
+select i.indisprimary, i.indimmediate and case c.relreplident when 'i' then i.indisreplident else i.indisprimary end,
+  a.attname::text, (
+    with recursive base (oid, depth) as (
+      select a.atttypid, 0 union all
+      select t.typbasetype, depth + 1 from base join pg_type t using (oid) where t.typtype = 'd')
+    select format_type(oid, -1) from base order by depth desc limit 1),
+  a.attcollation, o.names[1], o.names[2]
+from pg_index i join pg_class c on c.oid = i.indrelid cross join generate_series(0, i.indnkeyatts - 1) place
+join pg_attribute a on a.attrelid = c.oid and a.attnum = i.indkey[place],
+lateral (
+  select coalesce(array_agg(format('operator(%s.%s)', p.oprnamespace::regnamespace, p.oprname) order by amopstrategy),
+    '{=,>}') as names
+  from pg_opclass k join pg_am m on m.oid = k.opcmethod and m.amname = 'btree'
+  join pg_amop on amopfamily = k.opcfamily and amoplefttype = k.opcintype and amoprighttype = k.opcintype
+  join pg_operator p on p.oid = amopopr where k.oid = i.indclass[place] and amopstrategy in (3, 5)) o
+where c.oid = $1 and (i.indisprimary or i.indisreplident) order by place"""
+
+
+class KeyColumn(msgspec.Struct, frozen=True):
+    """A column of a unique index, with its type and its operators as SQL."""
+
+    name: str
+    type: str
+    collation: int
+    equal: str
+    greater: str
+
+    def compared(self, operator: str, text: str) -> str:
+        """Return a comparison of this column in the table ``t`` with an expression that has a value's text."""
+        return f"t.{quoted(self.name)}::{self.type} {operator} {text}::text::{self.type}"
+
+
+class Table(msgspec.Struct):
+    """A table as a publication shows it now.
+
+    - `sql`: for a ``from`` clause. `condition`: the row filter.
+    - `primary_key`, `identity`: the order of a copy, and the index by which the log names rows.
+    - `shape`: the name and type of each column, by its number. `blank`: those that are null when they are added.
+    """
+
+    relation: Relation
+    sql: str
+    condition: str | None
+    primary_key: Sequence[KeyColumn]
+    identity: Sequence[KeyColumn]
+    shape: dict[str, str]
+    blank: set[str]
+
+    def chunk_sql(self, continues: bool, size: int) -> str:
+        """Return the statement for the next rows: the primary key, all columns, and the statement's snapshot. With
+        `continues`, its arguments are the key before them."""
+        key = self.primary_key
+        names = [one.name for one in key] + [one.name for one in self.relation.columns]
+        order = f"order by {', '.join(f't.{quoted(one.name)}' for one in key)} limit {size}"
+        select = f"select {', '.join(map(quoted, dict.fromkeys(names)))} from {self.sql} t"
+        # One range of the index per column, because a row comparison has only one operator for all of them.
+        equal = [one.compared(one.equal, f"${place}") for place, one in enumerate(key, 1)]
+        ranges = [[*equal[:at], one.compared(one.greater, f"${at + 1}")] for at, one in enumerate(key)]
+        wanted = f"({self.condition or 'true'})"
+        parts = [f"({select} where {' and '.join([wanted, *one])} {order})" for one in (ranges if continues else [[]])]
+        rows = " union all ".join(parts)
+        return f"select {texts_of(names)}, (select pg_current_snapshot()::text) from ({rows}) t {order}"
+
+
+def texts_of(names: Iterable[str]) -> str:
+    """Return a select list with the output of these columns of the table ``t``."""
+    # `is not null` would look into a composite value.
+    return ", ".join(f"case when num_nulls(t.{one}) = 0 then format('%s', t.{one}) end" for one in map(quoted, names))
+
+
+async def check_readable(sql: asyncpg.Connection, oid: int, source: Wal | None) -> None:
+    """Raise `BrokerRefused` unless this user can read all rows of a table, and `source` can copy them."""
+    ((user, name, restricted, granted, has_key),) = await sql.fetch(_ACCESS, oid)
+    if source is not None and source.snapshot and not has_key:
+        raise BrokerRefused(f"Postgres: table {source.table!r} has no primary key, which Wal(snapshot=True) needs")
+    if not granted:
+        raise BrokerRefused(f"Postgres: the user may not read {name}: execute `grant select on {name} to {user}`")
+    if restricted:
+        raise BrokerRefused(
+            f"Postgres: row-level security hides rows of {name} from the user, so they would be missed: execute "
+            f"`alter role {user} bypassrls`"
+        )
+
+
+async def lock(sql: asyncpg.Connection, oid: int, source: Wal | None = None) -> bool:
+    """Keep DDL and truncations away from a table until the transaction ends. Return False if the table is gone. Raises
+    what `check_readable` raises."""
+    while (name := await sql.fetchval(_NAME, oid)) is not None:
+        await check_readable(sql, oid, source)
+        try:
+            async with sql.transaction():
+                await sql.execute(f"select from {name} limit 0")  # `lock table` needs the right for all columns
+        except asyncpg.UndefinedTableError:
+            continue  # it was renamed while we waited
+        if name == await sql.fetchval(_NAME, oid):
+            return True
+    return False
+
+
+async def describe(sql: asyncpg.Connection, oid: int, publication: str) -> Table:
+    """Return the current description of a table."""
+    ((schema, name, identified_by, condition, published),) = await sql.fetch(_TABLE, oid, publication)
+    keys = await sql.fetch(_KEYS, oid)
+    primary_key = [KeyColumn(*row[2:]) for row in keys if row[0]]
+    identity = primary_key if identified_by in "fn" else [KeyColumn(*row[2:]) for row in keys if row[1]]
+    with_generated = sql.get_server_version().major >= GENERATED
+    rows = [
+        row
+        for row in await sql.fetch(_COLUMNS, oid)
+        if (not published or row["name"] in published) and (with_generated or not row["generated"])
+    ]
+    key = {one.name for one in identity}
+    columns = tuple(Column(row["name"], row["atttypid"], row["name"] in key, row["atttypmod"]) for row in rows)
+    shape = {str(row["attnum"]): f"{row['name']} {row['atttypid']} {row['atttypmod']}" for row in rows}
+    shape["key"] = ", ".join(f"{one.name} {one.collation}" for one in primary_key)
+    blank = {str(row["attnum"]) for row in rows if not row["filled"]}
+    relation = Relation(oid, schema, name, identified_by, columns)
+    return Table(relation, await sql.fetchval(_NAME, oid), condition, primary_key, identity, shape, blank)
+
+
+def unseen_by(snapshot: str) -> Callable[[int], bool]:
+    """Return whether a snapshot does not see a transaction. `snapshot` is ``xmin:xmax:xip,..``, and the log has only
+    the last 32 bits of their numbers."""
+    _, end, running = snapshot.split(":")
+    known = {int(xid) % _XIDS for xid in running.split(",") if xid}
+    return lambda xid: xid in known or 0 <= (xid - int(end)) % _XIDS < _XIDS // 2
