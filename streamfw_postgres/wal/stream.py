@@ -269,7 +269,8 @@ class ReplicationStream(asyncio.Protocol):
                 self._tell()
                 self._send(b"c", b"")
             self._send(b"X", b"")
-        self._transport.close()
+        if not self._transport.is_closing():  # a second close breaks a TLS transport on Python 3.11
+            self._transport.close()
         await asyncio.wait({self._gone}, timeout=_CLOSING)
         self._connection.terminate()
 
