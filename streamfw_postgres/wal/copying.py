@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from datetime import datetime
 from functools import partial
 from typing import Final, Protocol
@@ -118,17 +118,10 @@ class _Reader(Protocol):
 
 
 class Copier:
-    """Copies the tables of one slot. `ready`: checks the table that says how far the copies are."""
+    """Copies the tables of one slot."""
 
-    def __init__(
-        self,
-        reader: _Reader,
-        role: DedicatedConnection,
-        schema: str,
-        plan: SlotPlan,
-        ready: Callable[[], Awaitable[None]],
-    ) -> None:
-        self._reader, self._role, self._schema, self._plan, self._ready = reader, role, schema, plan, ready
+    def __init__(self, reader: _Reader, role: DedicatedConnection, schema: str, plan: SlotPlan) -> None:
+        self._reader, self._role, self._schema, self._plan = reader, role, schema, plan
         self._chunk: _Chunk | None = None
         self.place: tuple[str, str] | None = None
         """The table that is copied now."""
@@ -148,7 +141,6 @@ class Copier:
         """Copy the tables of these sources that are not copied yet, and later those that are requested again."""
         if not sources:
             return
-        await self._ready()
         while True:
             for source in sources:
                 try:

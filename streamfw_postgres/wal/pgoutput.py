@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Collection
-from datetime import UTC, datetime
 from typing import Any, Final, TypeAlias
 
 import msgspec
@@ -107,14 +106,6 @@ class Relation(msgspec.Struct, eq=False):
         """The name with its schema, unless that is ``public``."""
         return self.table if self.schema == "public" else f"{self.schema}.{self.table}"
 
-    def record(self, values: list[Any], debezium: bool = False) -> dict[str, Any]:
-        """Return a row as values that JSON has. Unchanged large columns are left out."""
-        return {
-            column.name: None if value is None else (kind.debezium or kind.plain if debezium else kind.plain)(value)
-            for column, kind, value in zip(self.columns, self.types, values, strict=True)
-            if value is not UNCHANGED
-        }
-
 
 class ChangedRow(msgspec.Struct, gc=False, eq=False):
     """One change. `data` is its message. `number`: its place in the transaction, from 0 on."""
@@ -144,25 +135,6 @@ class ChangedRow(msgspec.Struct, gc=False, eq=False):
         if UNCHANGED in new:  # the old row has a large value that is part of the identity
             new = [was if now is UNCHANGED and was is not None else now for was, now in zip(old, new, strict=True)]
         return old, new
-
-    def parts(self, debezium: bool = False) -> dict[str, Any]:
-        """Return the change as values that JSON has, with the names of `Change`. `debezium`: in its forms."""
-        relation = self.relation
-        old, new = self.images()
-        if old is not None and new is not None:  # an unchanged large column is in the old row, if that is complete
-            new = [old[place] if value is UNCHANGED and self.has_old_row else value for place, value in enumerate(new)]
-        after = None if new is None else relation.record(new, debezium)
-        known = after if old is None else relation.record(old, debezium)
-        return {
-            "operation": self.operation,
-            "table": relation.name,
-            "after": after,
-            "before": known if old is not None and self.has_old_row else None,
-            "key": {} if known is None else {name: known.get(name) for name in relation.key},
-            "committed_at": datetime.fromtimestamp(self.transaction.committed_at, UTC),
-            "lsn": self.transaction.lsn,
-            "xid": self.transaction.xid,
-        }
 
     @property
     def has_old_row(self) -> bool:

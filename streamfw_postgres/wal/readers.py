@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 import asyncpg
@@ -106,6 +105,8 @@ class LogReaders:
         server = self.server(self._role)
         for needs in await needs_of(server, [plan for plan in plans if plan.slot not in self._readers]):
             self._check(needs)
+            if any(table.snapshot for table in needs.plan.tables):
+                await self._host.require(COPIES)
             await create(server, needs)
             self._readers[needs.plan.slot] = self._reader(server, needs, wal.slot_of(subscription.group))
         readers = [self._readers[plan.slot] for plan in plans]
@@ -146,7 +147,7 @@ class LogReaders:
             share = self._shares[first] = Share(role, first, plan.shards)
 
         def copier(reader: LogReader) -> Copier:
-            return Copier(reader, copying, host.settings.schema, plan, partial(host.require, COPIES))
+            return Copier(reader, copying, host.settings.schema, plan)
 
         return LogReader(plan, server, share, self._replicate, _SILENT, _LIMIT, copier, routes)
 
