@@ -11,7 +11,7 @@ import pytest
 
 from streamfw import subscriber
 from streamfw_postgres import Change, Wal
-from streamfw_postgres.wal.copying import _unseen
+from streamfw_postgres.wal.tables import unseen_by
 from tests.helpers import eventually, worked_off
 from tests.services.postgres import Postgres
 
@@ -81,7 +81,7 @@ async def test_a_copy_goes_on_while_there_are_always_changes(server: Postgres, s
 
 
 def test_what_a_snapshot_does_not_see() -> None:
-    unseen = _unseen("100:110:103,105")
+    unseen = unseen_by("100:110:103,105")
     assert [xid for xid in range(98, 113) if unseen(xid)] == [103, 105, 110, 111, 112]
-    unseen = _unseen(f"{2**32 + 5}:{2**32 + 8}:")  # the log has only 32 bits
+    unseen = unseen_by(f"{2**32 + 5}:{2**32 + 8}:")  # the log has only 32 bits
     assert [xid for xid in (2**32 - 1, 5, 7, 8, 9) if unseen(xid)] == [8, 9]
