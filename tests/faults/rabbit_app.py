@@ -23,7 +23,7 @@ RETRIES, DEAD, ORDERED, LOG = "retries", "retries.dead", "ordered", "log"
 QUEUES: Final = ("single", "prefetch", "batch", RETRIES, ORDERED)
 NAMES: Final = (*QUEUES, LOG)
 """What is published to: a name for each subscriber, so that each publish is of one queue."""
-HEARTBEAT: Final = 1
+HEARTBEAT: Final = 3  # with less, a server on a busy machine is taken for dead
 OPTIONS: Final[dict[str, Any]] = {
     "heartbeat": HEARTBEAT,
     "connect_timeout": 5.0,

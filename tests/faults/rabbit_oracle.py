@@ -31,8 +31,8 @@ Answer: TypeAlias = Literal["stored", "unknown", "refused"]
 
 INTERNAL_ERROR: Final = 541
 SECOND: Final = 1_000_000_000
-READ: Final = SECOND // 4  # from an acknowledgement's write until a quorum queue has it for sure
-STORED: Final = SECOND  # from a handler's end until a stream's offset is stored for sure
+READ: Final = SECOND  # from an acknowledgement's write until a quorum queue has it for sure
+STORED: Final = 3 * SECOND  # from a handler's end until a stream's offset is stored for sure
 NOTICED: Final = (2 * HEARTBEAT + 3) * SECOND  # from a fault's end until everybody has noticed it
 
 
