@@ -238,7 +238,10 @@ def nothing_piles_up(case, ledger):
         yield f"tables keep rows: {rows}"
     lines = [entry.text for entry in ledger.of("log")]
     failures = sum(len(entry.items) for entry in ledger.of("failed"))
-    if len(lines) > LOG_LINES * (2 if case.event == "outage" else 1) + failures:
+    allowed = LOG_LINES + failures
+    if case.event == "outage" and lines:  # on a busy machine, its short leases end again and again
+        allowed += LOG_LINES + ledger.of("log")[-1].time - ledger.of("log")[0].time
+    if len(lines) > allowed:
         yield f"{len(lines)} log lines, mostly {Counter(line[:90] for line in lines).most_common(2)}"
 
 

@@ -17,7 +17,7 @@ from .cases import random_cases
 from .ledger import CURRENT, Ledger, LogToLedger
 from .site import site_of
 
-AT_ONCE, PATIENCE = 12, 60.0
+AT_ONCE, PATIENCE = 6, 60.0  # more cases at once only poll for longer, on two cores
 _WORKER = [sys.executable, "-c", f"from {__name__} import work; work()"]
 
 
