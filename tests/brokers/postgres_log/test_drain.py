@@ -1,0 +1,34 @@
+"""A graceful end repeats no change that it can finish."""
+
+import asyncio
+
+from streamfw import subscriber
+from streamfw_postgres import Wal
+from tests.helpers import eventually, pumps_of
+
+from .kit import Order, app_of
+from .mirrors import caught_up, newest
+
+
+@newest
+async def test_a_drain_finishes_the_transaction_that_has_begun(server, sql):
+    seen = []
+
+    @subscriber(Wal("orders"), ordered_by="partition", prefetch=2)
+    async def handle(order: Order) -> None:
+        seen.append(order.id)
+        if order.id == 5:
+            await eventually(lambda: pump.source.readers[0]._positions.end == 20)
+            arrived.set()
+            await eventually(lambda: pump.state == "draining")
+
+    arrived = asyncio.Event()
+    async with app_of(server, handle).running() as app:
+        (pump,) = pumps_of(app)
+        for first in (1, 11):
+            await sql.execute("insert into orders select g, 'tea' from generate_series($1::int, $1 + 9) g", first)
+        await arrived.wait()
+    assert seen == [*range(1, 11)]
+    async with app_of(server, handle).running():
+        await caught_up(sql)
+    assert seen == [*range(1, 21)]
