@@ -40,12 +40,13 @@ lateral (select
   coalesce(array_agg(attname::text) filter (where attgenerated = 'v'), '{}')
   from pg_attribute where attrelid = c.oid and attnum > 0 and not attisdropped) a
 order by t.root <> c.oid, c.oid"""
-# $1 tables. The publications of their updates or deletes: with a column list, and without generated columns.
+# $1 tables, $2 a publication that will have them. All publications of their updates or deletes, and whether each has a
+# column list, or lacks generated columns.
 _PUBLISHERS: Final = """
 select distinct quote_ident(p.pubname), to_jsonb(r) ->> 'prattrs' is not null, to_jsonb(p) ->> 'pubgencols' = 'n'
-from pg_publication p cross join pg_get_publication_tables(p.pubname::text) t
+from pg_publication p left join pg_get_publication_tables(p.pubname::text) t on t.relid = any($1::oid[])
 left join pg_publication_rel r on r.prpubid = p.oid and r.prrelid = t.relid
-where (p.pubupdate or p.pubdelete) and t.relid = any($1::oid[]) order by 1"""
+where (p.pubupdate or p.pubdelete) and (t.relid is not null or p.pubname = $2) order by 1"""
 _A_COLUMN: Final = """
 select quote_ident(attname) from pg_attribute where attrelid = $1 and attnum > 0 and not attisdropped limit 1"""
 
@@ -124,9 +125,9 @@ def _without_identity(table: Member) -> str:
     return f"table {table.name} has no replica identity"
 
 
-async def advice(sql: asyncpg.Connection, tree: Sequence[Member], entry: Entry) -> str:
+async def advice(sql: asyncpg.Connection, tree: Sequence[Member], entry: Entry, publication: str) -> str:
     """Return the remedy for a `write_fault` or a `gap`. Its SQL breaks no other publication of the table."""
-    publishers = await sql.fetch(_PUBLISHERS, [one.oid for one in tree])
+    publishers = await sql.fetch(_PUBLISHERS, [one.oid for one in tree], publication)
     root, version = tree[0], sql.get_server_version().major
     keyed = [msgspec.structs.replace(one, full=False, identity=one.primary_key) for one in tree]
     steps = [f"alter publication {name} set ({PUBLISH_GENERATED})" for name, _, lacks in publishers if lacks]

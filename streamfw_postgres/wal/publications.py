@@ -95,7 +95,7 @@ async def review(plan: SlotPlan, sql: asyncpg.Connection) -> Review:
     entries = {oid: Entry(*facts) for oid, _, *facts in rows}
     found = Review(tables, await trees(sql, {*tables, *entries}), entries)
     _check_shards(plan, found)
-    wanted = {one for source in plan.tables for one in source.published}
+    wanted: set[str] = {one for source in plan.tables for one in source.published}
     published: set[str] = set()
     if known is not None:
         found.exists, found.fresh = True, known["comment"] == _FRESH
@@ -153,7 +153,7 @@ async def _check_tables(plan: SlotPlan, sql: asyncpg.Connection, found: Review, 
             continue
         fault = write_fault(tree, entry, version, generated)
         if reason := fault or (source is not None and gap(tree, version)):
-            remedy = await advice(sql, tree, entry)
+            remedy = await advice(sql, tree, entry, plan.publication)
             if is_new or widens:
                 raise BrokerRefused(
                     f"Postgres: {reason}, so its updates and deletes cannot be published: {remedy}, or choose "

@@ -58,6 +58,17 @@ async def test_advice_leads_to_working_writes(server, sql, caplog, table, said, 
     assert [change.operation for change in follower.seen] == ["insert", "update", "delete"]
 
 
+@newest
+async def test_advice_for_a_publication_that_lacks_a_table_and_generated_columns(server, sql):
+    await sql.execute(f"create table t (id int, v int, {STORED}); create publication p")
+    follower = Follower(server, "t", publication="p")
+    for said in ("no primary key", "lacks table"):
+        await sql.execute(advised(await follower.refused(said)))
+        await sql.execute(WRITES)
+    await follower.run(sql, WRITES)
+    assert len(follower.seen) == 3
+
+
 async def test_the_server_has_the_last_word(server, sql, monkeypatch):
     for rule in ("write_fault", "gap"):
         monkeypatch.setattr(publications, rule, lambda *_: None)
