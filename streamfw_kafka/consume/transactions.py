@@ -31,7 +31,7 @@ import asyncio
 import logging
 from collections.abc import Collection, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from aiokafka import AIOKafkaProducer, TopicPartition
 from aiokafka.errors import IllegalOperation, KafkaError, MessageSizeTooLargeError, ProducerFenced
@@ -192,6 +192,8 @@ class Transactions:
             async with asyncio.timeout_at(deadline):
                 await self.cluster.ensure(message.name)
                 future: asyncio.Future[Any] = await producer.send(message.name, value, key=key, headers=headers)
+        except IllegalOperation:  # the commit has begun
+            return cast(PublishError, too_late([message])[0])
         except MessageSizeTooLargeError as error:
             text = f"the record is too large: {error}"
             return TooLarge(text, name=message.name, message_id=message.message_id)

@@ -363,7 +363,7 @@ class AppDeliveryConformance(AppKit):
         async with app.running():
             await app.publish(name, 1)
             await self.until(lambda: tasks, "it is handled")
-            await asyncio.sleep(0.5)  # for the commit
+            await self.until(lambda: app.snapshot().subscribers[0].counters["acked"], "it is committed")
             handled.set()
             answers = await asyncio.gather(*tasks, return_exceptions=True)
             accepted = {number for number, answer in enumerate(answers, 1) if isinstance(answer, str)}
