@@ -47,6 +47,7 @@ SOAK = _patterns(
     "faults/test_wal.py*[fanout",
     "brokers/test_kafka_group.py::test_closing_is_bounded*[killed",
     "brokers/test_kafka_publish.py::test_publish_through_restarts",
+    "brokers/test_rabbit_source.py::test_every_subscriber_consumes_again",
     "newcomer/test_demo.py::test_demo_that_is_interrupted*[15",
     # Clusters of three nodes, which overload two cores.
     "brokers/test_rabbit_cluster.py",
@@ -75,7 +76,9 @@ LANES = {
 }
 
 QUICK = _patterns("unit/", "conformance/test_memory.py")
-NOT_QUICK = _patterns(*(f"unit/test_{name}" for name in ("cli_", "bench_", "blocking_p", "process", "testapp_pytest")))
+NOT_QUICK = _patterns(
+    *(f"unit/test_{name}" for name in ("cli_", "http", "bench_", "blocking_p", "process", "testapp_pytest"))
+)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

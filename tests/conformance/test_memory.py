@@ -10,6 +10,8 @@ from streamfw.testing.conformance import BrokerConformance
 
 
 class TestMemoryBroker(BrokerConformance):
+    grace = 5.0
+
     @pytest.fixture
     def broker(self) -> Broker:
         return MemoryBroker(max_body=2 * 1024 * 1024)
@@ -17,6 +19,8 @@ class TestMemoryBroker(BrokerConformance):
 
 class TestNamedMemoryBroker(BrokerConformance):
     """Two broker objects of one name share their messages, as two processes share a server."""
+
+    grace = 5.0
 
     @pytest.fixture
     def broker(self, name: str) -> Broker:

@@ -20,6 +20,8 @@ from tests.helpers import eventually
 
 
 class TestPositionalBroker(BrokerConformance):
+    grace = 5.0
+
     @pytest.fixture
     def broker(self) -> Broker:
         return PositionalBroker()

@@ -17,6 +17,8 @@ from tests.helpers import eventually
 
 
 class TestPushBroker(BrokerConformance):
+    grace = 5.0
+
     @pytest.fixture
     def broker(self) -> Broker:
         return PushBroker()

@@ -540,9 +540,14 @@ async def test_a_failure_during_the_drain_is_raised_and_everything_closed() -> N
 async def test_a_cancellation_from_outside_drains_and_goes_on() -> None:
     broker = FakeBroker()
     app = App(ordering(), brokers={"default": broker})
+
+    async def live() -> None:
+        async with asyncio.timeout(None) as timeout, app.running():
+            timeout.reschedule(asyncio.get_running_loop().time())
+            await asyncio.Event().wait()
+
     with pytest.raises(TimeoutError):
-        async with asyncio.timeout(0.05), app.running():
-            await asyncio.sleep(10)
+        await live()
     assert broker.sources["orders"].calls == ["stop", "flush", "close"]
 
 
