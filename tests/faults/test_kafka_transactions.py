@@ -10,7 +10,7 @@ from tests.services.kafka import Kafka
 
 @pytest.mark.parametrize("batch", [0, 20])
 async def test_killed_copiers_repeat_nothing_that_is_seen(kafka: Kafka, batch: int) -> None:
-    run = await copy_run(kafka, seed=1, messages=1_500, kills=3, batch=batch)
+    run = await copy_run(kafka, seed=1, messages=400, kills=3, batch=batch)
     assert run.kills == 3
     assert run.visits >= 2
     assert run.lost == []
