@@ -125,6 +125,10 @@ class Scenario:
         rows = oracle.surplus(self.case, self.ledger, await rows_in(self._sql.values()))
         return not rows.keys() & {"message", "tracked"}
 
+    async def _no_expired_members(self):
+        expired = "select count(*) from streamfw.member where until < now()"
+        return not any([await sql.fetchval(expired) for sql in self._sql.values()])
+
     # -- replicas
 
     async def _start(self, role, name=None):
@@ -261,6 +265,9 @@ class Scenario:
             await self.late.app.resume(self.late.handler)
         await self._until("the neighbours", lambda: not any(map(self._missing, oracle.groups_of(case))))
         await self._reaches(self._emptied, 0.3)
+        for killed in ledger.of("killed"):  # its rows stay for its lease
+            await asyncio.sleep(killed.time + SHORT - time.monotonic())
+            await self._reaches(self._no_expired_members, 0.3)
         await self._reaches(self._green, 0.5)
         ledger.note("finished")
         replicas, self._replicas = self._replicas, []
