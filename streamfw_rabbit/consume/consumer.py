@@ -150,6 +150,12 @@ class Window:
         worth = enough >= 2 * self.size or enough == limit
         return max(self.size, enough) if empty and worth else self.size
 
+    def beside(self, retries: int) -> int:
+        """Return a prefetch that leaves room for the workers beside so many retries in this process."""
+        if self.fixed or retries + self._least <= self.size:
+            return self.size
+        return max(self.size, min(self.most, self.fitting, 2 * retries + self._least))
+
     def _measure(self, settled: int, now: float) -> None:
         count = settled - self._settled
         if count < 0 or not self._since:  # a new channel
@@ -225,6 +231,15 @@ class Consumer:
         if wanted != window.size or (self._prefetch < wanted and self._prefetch < wanted - self._older()):
             self._start(self._resize(wanted))
 
+    def make_room(self, retries: int) -> None:
+        """Raise the prefetch if it is used up, and retries that wait in this process keep other messages out."""
+        wanted = self._window.beside(retries)
+        if wanted > self._window.size and not self.busy and not self.paused and self._is_full():
+            self._start(self._resize(wanted))
+
+    def _is_full(self) -> bool:
+        return self._untold(self._before + 1, self._last()) >= self._prefetch
+
     def shrink(self, then: Callable[[], None]) -> None:
         """Stop deliveries, call `then`, and start again with the smallest prefetch when there is room. Not allowed
         while `busy`."""
@@ -289,7 +304,7 @@ class Consumer:
 
     async def _all_out(self) -> bool:
         end = asyncio.get_running_loop().time() + _PATIENCE
-        while self._tag and self._untold(self._before + 1, self._last()) < self._prefetch:
+        while self._tag and not self._is_full():
             if self._ended or self._channel.closed is not None or asyncio.get_running_loop().time() > end:
                 return False
             await asyncio.sleep(0.001)  # do not report each delivery

@@ -328,6 +328,12 @@ class RabbitSource(Source):
         channel_id = self._consuming.current
         return self._again is None or channel_id is None or self._again.fits(delivery, channel_id.frame_max)
 
+    def note_attempt(self, delivery: Delivery) -> None:
+        """See `Source.note_attempt`."""
+        assert isinstance(delivery, RabbitDelivery)
+        if self._live and self._held is not None and delivery.channel_id == self._held.channel_id:
+            self._held.note_retry(delivery.tag)
+
     def _is_alive(self, channel_id: int) -> bool:
         return self._held is not None and channel_id == self._held.channel_id
 

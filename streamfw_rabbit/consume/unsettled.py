@@ -40,6 +40,7 @@ class UnsettledDeliveries:
         "_inbox",
         "_last",
         "_overdue",
+        "_retried",
         "_subscription",
         "_taken_back",
         "_timeout",
@@ -72,6 +73,7 @@ class UnsettledDeliveries:
         self._overdue = ConsumerTimeout(plan.where, timeout)
         self._ended = False
         self._taken_back: list[int] = []  # tags that were taken out of the pump and not returned to the server yet
+        self._retried: set[int] = set()  # tags that are retried in this process, and some that were settled since
         self._inbox: list[RawDelivery] = []
         self._last = 0  # the last tag taken from the channel
         self._gap_timer: asyncio.TimerHandle | None = None
@@ -124,6 +126,12 @@ class UnsettledDeliveries:
         found = [raw for raw in waiting if wanted(raw)]
         self._inbox = [raw for raw in waiting if raw not in found] if found else waiting
         return found
+
+    def note_retry(self, tag: int) -> None:
+        """Note that a delivery waits for its retry in this process, where it takes a place of the prefetch."""
+        if not self._window.fixed:
+            self._retried = {tag, *filter(self.tags.is_out, self._retried)}
+            self.consumer.make_room(len(self._retried))
 
     # -- acknowledging
 

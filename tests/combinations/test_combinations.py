@@ -19,6 +19,7 @@ ONCE_BROKEN = [  # these need more than two values
     "source=memory transaction=store commits=cut inbox=done",
     "source=lease publisher=many using=scoped layers=middleware",
     "source=rabbit publisher=foreign inbox=done",
+    "source=rabbit event=failing",
     "source=memory inbox=done neighbours=app",
     "source=lease event=kill order=key",
 ]
