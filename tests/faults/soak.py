@@ -26,6 +26,8 @@ from typing import Any, Generic, TypeVar
 
 from streamfw_postgres.queue import Form
 from tests.brokers.rabbit_kit import TRANSPORTS
+from tests.combinations.running import soak_round
+from tests.combinations.site import servers as combination_servers
 from tests.faults.chores import chores_run
 from tests.faults.cuts import cut_run
 from tests.faults.exactly_once import Effects, exactly_once_run
@@ -309,6 +311,13 @@ AT_WORK = 5.0  # seconds from when the server takes connections until every subs
 
 
 SUITES: tuple[Suite[Any], ...] = (
+    Suite(
+        "combinations",
+        "2,000 random services that combine brokers, transactions, inbox, outbox, limits, neighbours and faults",
+        8,
+        soak_round,
+        combination_servers,
+    ),
     Suite(
         "postgres-lease-kills", "worker processes killed with SIGKILL while 20,000 messages flow", 10, _kills, _postgres
     ),
