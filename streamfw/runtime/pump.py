@@ -201,7 +201,16 @@ class Pump:
         loop = asyncio.get_running_loop()
         self.hold()
         await self._safely("stop", self.source.stop(), GRACE)
-        await self.quiesce(deadline - loop.time(), self.source.holds_back)
+        if not await self.quiesce(deadline - loop.time()):
+            return
+        rest = self.source.remainder(deadline - loop.time())
+        while True:
+            self.in_flight += len(rest)
+            self.counters.fetched += len(rest)
+            self.worker_pool.arrive(rest)
+            quiet = await self.quiesce(deadline - loop.time(), self.source.holds_back)
+            if not quiet or not (rest := self.source.remainder(deadline - loop.time())):
+                return
 
     async def _end_tasks(self, deadline: float) -> float:
         """End workers, fetcher and settler. Return the deadline of the last settlements."""
