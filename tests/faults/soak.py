@@ -17,7 +17,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
 from functools import partial
@@ -45,6 +45,7 @@ from tests.faults.rebalance_oracle import Findings
 from tests.faults.rebalances import Mode, rebalance_run
 from tests.faults.wal import wal_run
 from tests.faults.wal_member import MODES
+from tests.faults.wal_tables import tables_run
 from tests.services import kafka, postgres, rabbit
 from tests.services.kafka import OwnKafka
 from tests.services.postgres import OwnPostgres, Postgres
@@ -195,6 +196,13 @@ def _following(server: OwnPostgres, directory: Path, seed: int) -> Counts:
     faults = {name: times for name, times in sorted(run.faults.items()) if name != "killed"}
     counts = {"kills": run.faults["killed"], "faults": faults, "published": count, "handled": count}
     return {**counts, "lost": 0, "duplicates": 0}
+
+
+def _tables(servers: Path, directory: Path, seed: int) -> Counts:
+    with postgres.own((postgres.NEWEST, postgres.OLDEST)[seed % 2], servers) as server:
+        counts = asyncio.run(tables_run(server.facts, range(seed * 200, seed * 200 + 200)))
+    changes = counts.pop("changes")
+    return {**counts, "published": changes, "handled": changes, "lost": 0}
 
 
 def _in_order(server: OwnPostgres, directory: Path, seed: int) -> Counts:
@@ -381,6 +389,14 @@ SUITES: tuple[Suite[Any], ...] = (
         6,
         _following,
         _postgres,
+    ),
+    Suite(
+        "postgres-wal-tables",
+        "2,000 generated tables that are written and altered during their copy, on Postgres 18 and 15 in turn: writes "
+        "keep working, and a mirror of the changes equals the table",
+        10,
+        _tables,
+        nullcontext,
     ),
     Suite(
         "exactly-once-kafka",
