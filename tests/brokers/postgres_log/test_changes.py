@@ -20,7 +20,7 @@ from streamfw import App, Message, UnitConnection, subscriber
 from streamfw.errors import BrokerRefused
 from streamfw.inbox import Inbox
 from streamfw.testing import TestApp
-from streamfw_postgres import Change, PostgresBroker, SlotWatch, Wal, WalMessages, migrate, slot_watch
+from streamfw_postgres import Change, PostgresBroker, Wal, WalMessages, migrate
 from streamfw_postgres.wal import columns, reader, readers
 from streamfw_postgres.wal.values import known_types
 from tests.helpers import eventually
