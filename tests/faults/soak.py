@@ -28,6 +28,7 @@ from streamfw_postgres.queue import Form
 from tests.brokers.rabbit_kit import TRANSPORTS
 from tests.combinations.running import soak_round
 from tests.combinations.site import servers as combination_servers
+from tests.debezium import oracle as debezium
 from tests.faults.chores import chores_run
 from tests.faults.cuts import cut_run
 from tests.faults.exactly_once import Effects, exactly_once_run
@@ -404,6 +405,13 @@ SUITES: tuple[Suite[Any], ...] = (
         5,
         _exactly_once,
         partial(_postgres_and, "kafka"),
+    ),
+    Suite(
+        "debezium",
+        "capture and Debezium 3.7 on the same writes, with keys, headers and events compared field by field",
+        1,
+        debezium.debezium_run,
+        debezium.servers,
     ),
     Suite(
         "exactly-once-rabbit",
