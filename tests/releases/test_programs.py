@@ -69,4 +69,7 @@ async def test_page(page, empty_directory):
 
 def test_the_broker_of_the_guide(release, tmp_path):
     Page(release.folder / "docs/writing-a-broker.md").write(tmp_path)
-    assert " passed" in release.now("-m", "pytest", "-q", "--tb=short", "-o", "asyncio_mode=auto", cwd=tmp_path)
+    # A broker has to implement these two options, and b6f9a05 did not have them.
+    known = "not test_strict_names and not test_a_retry_that_is_not_counted" if release.name == "b6f9a05" else ""
+    arguments = ("-q", "--tb=short", "-o", "asyncio_mode=auto", "-k", known)
+    assert " passed" in release.now("-m", "pytest", *arguments, cwd=tmp_path)
