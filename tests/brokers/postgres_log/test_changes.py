@@ -20,7 +20,7 @@ from streamfw import App, Message, UnitConnection, subscriber
 from streamfw.errors import BrokerRefused
 from streamfw.inbox import Inbox
 from streamfw.testing import TestApp
-from streamfw_postgres import Change, PostgresBroker, Wal, WalMessages, migrate
+from streamfw_postgres import Change, PostgresBroker, SlotWatch, Wal, WalMessages, migrate, slot_watch
 from streamfw_postgres.wal import columns, reader, readers
 from streamfw_postgres.wal.values import known_types
 from tests.helpers import eventually
@@ -368,6 +368,14 @@ async def test_two_tables_of_one_slot(server: Postgres, sql: asyncpg.Connection[
     assert len(seen) == 3
 
 
+async def until_the_slot_has_caught_up(sql):
+    """Other tests write to this server too, so the goal is a fixed position, for the slot of this database."""
+    written = await sql.fetchval("select pg_current_wal_insert_lsn()")
+    await sql.execute("create table flushing ()")  # its commit writes the log up to there
+    passed = "select confirmed_flush_lsn >= $1 from pg_replication_slots where database = current_database()"
+    await eventually(lambda: sql.fetchval(passed, written))
+
+
 async def test_messages_without_a_table(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     """They belong to the transaction, and come in order with the changes of tables."""
     seen: list[Any] = []
@@ -395,9 +403,180 @@ async def test_messages_without_a_table(server: Postgres, sql: asyncpg.Connectio
         await transaction.rollback()
         await sql.fetch(emit, True, "placed", '{"id": 3, "item": "milk"}')
         await eventually(lambda: seen == [Order(1, "tea"), Order(3, "milk")])
-        written = await sql.fetchval("select pg_current_wal_lsn()")
-        passed = "select confirmed_flush_lsn >= $1 from pg_replication_slots where database = current_database()"
-        await eventually(lambda: sql.fetchval(passed, written))
+        await sql.fetch(emit, False, "another prefix", "x" * 100_000)
+        await until_the_slot_has_caught_up(sql)
+
+
+async def test_messages_alone_need_no_table(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
+    seen: list[int] = []
+
+    @subscriber(WalMessages("numbers"))
+    async def handle(number: int) -> None:
+        seen.append(number)
+
+    async with app_of(server, handle).running():
+        await sql.fetch("select pg_logical_emit_message(true, 'numbers', g::text) from generate_series(1, 100) g")
+        await eventually(lambda: sorted(seen) == list(range(1, 101)))
+
+
+async def test_dead_letters_are_json(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
+    letters: list[Message] = []
+
+    @subscriber(Wal("orders"), attempts=1)
+    async def handle(order: Order) -> None:
+        raise ValueError("no stock")
+
+    @subscriber("orders.dead")
+    async def bury(message: Message) -> None:
+        letters.append(message)
+
+    async with app_of(server, handle, bury).running():
+        await sql.execute("insert into orders values (1, 'tea')")
+        await eventually(lambda: letters)
+    change = msgspec.json.decode(letters[0].body, type=Change[Order])
+    assert (change.operation, change.after, letters[0].key) == ("insert", Order(1, "tea"), "1")
+
+
+async def test_a_column_that_is_gone_stops_the_app(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
+    """A new column does not."""
+    seen: list[int] = []
+
+    @subscriber(Wal("orders"))
+    async def handle(order: Order) -> None:
+        seen.append(order.id)
+
+    async def altered() -> None:
+        async with app_of(server, handle).running() as app:
+            await sql.execute("alter table orders add column more text; insert into orders values (1, 'tea', 'more')")
+            await eventually(lambda: seen == [1])
+            await sql.execute("alter table orders drop column item; insert into orders values (2)")
+            await eventually(lambda: app.failure)
+
+    with pytest.raises(BrokerRefused, match="has no column 'item', which Order needs"):
+        await altered()
+
+
+async def test_a_table_that_was_created_again_stops_the_app(
+    server: Postgres, sql: asyncpg.Connection[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It has left the publication, so its changes would be missed in silence."""
+    monkeypatch.setattr(reader, "_STATUS", 0.2)
+
+    @subscriber(Wal("orders"))
+    async def handle(order: Order) -> None: ...
+
+    async def run() -> None:
+        async with app_of(server, handle).running():
+            await sql.execute("begin; drop table orders; create table orders (id int primary key, item text); commit")
+            await asyncio.sleep(15)
+
+    with pytest.raises(BrokerRefused, match=r"has changed, so changes are missed: execute `alter publication .* add"):
+        await run()
+
+
+async def test_nobody_reads_on_while_a_handler_of_a_living_process_runs(
+    server: Postgres, sql: asyncpg.Connection[Any]
+) -> None:
+    """Although the slot is free, because the connection for the log was lost."""
+    seen: list[tuple[str, int]] = []
+    hold = asyncio.Event()
+
+    def member(name: str) -> App:
+        @subscriber(Wal("orders"))
+        async def handle(order: Order) -> None:
+            seen.append((name, order.id))
+            await hold.wait()
+
+        return app_of(server, handle)
+
+    first, second = member("first"), member("second")
+    end = "select pg_terminate_backend(active_pid) from pg_replication_slots where database = current_database()"
+    async with first.running():
+        await eventually(lambda: "retained_bytes" in first.snapshot().subscribers[0].source)
+        async with second.running():
+            await sql.execute("insert into orders values (1, 'tea')")
+            await eventually(lambda: seen)
+            for order in range(2, 7):
+                await sql.execute(end)
+                await sql.execute("insert into orders values ($1, 'tea')", order)
+                await asyncio.sleep(0.3)
+            assert seen == [("first", 1)]
+            hold.set()
+            await eventually(lambda: len(seen) == 6)
+    assert seen == [("first", order) for order in range(1, 7)]
+
+
+async def test_a_handler_of_a_lost_change_settles_no_other_one(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
+    """Changes come again when another subscriber of the slot was paused, while the first handler still runs."""
+    seen: list[int] = []
+    hold = asyncio.Event()
+
+    @subscriber(Wal("orders", slot=f"both_{server.database}"[:63]), workers=2)
+    async def handle(order: Order) -> None:
+        seen.append(order.id)
+        if len(seen) == 1:
+            await hold.wait()
+        else:
+            await asyncio.sleep(0.5)
+
+    @subscriber(Wal("others", slot=f"both_{server.database}"[:63]))
+    async def other(row: dict[str, int]) -> None: ...
+
+    await sql.execute("create table others (id int primary key)")
+    app = app_of(server, handle, other)
+    async with app.running():
+        await sql.execute("insert into orders values (1, 'tea')")
+        await eventually(lambda: seen == [1])
+        await app.pause("other")
+        await app.resume("other")
+        await eventually(lambda: seen == [1, 1])
+        hold.set()  # it ends before the second one
+        await sql.execute("create table more as select generate_series(1, 10000)")
+        await until_the_slot_has_caught_up(sql)
+
+
+async def test_a_forgotten_slot_makes_an_app_unhealthy(
+    server: Postgres, sql: asyncpg.Connection[Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(slot_watch, "_PAUSE", 0.1)
+    await sql.execute("select pg_create_logical_replication_slot($1, 'pgoutput')", f"forgotten_{server.database}"[:63])
+    app = app_of(server, components=[SlotWatch(max_retained=1_000_000)])
+    async with app.running():
+        await sql.execute("create table others as select repeat('x', 1000) from generate_series(1, 2000)")
+        await eventually(lambda: "of its log for slot" in str(app.health()))
+        gauges = app.snapshot().components[0].gauges
+        assert gauges["unread_slots"] >= 1
+        assert gauges["retained_bytes"] > 1_000_000
+    with pytest.raises(ExceptionGroup) as caught:
+        App(broker="memory://", components=[SlotWatch()]).build()
+    assert "is no broker of the app on Postgres" in str(caught.value.exceptions)
+
+
+async def test_a_slot_that_was_dropped_is_no_secret(
+    server: Postgres, sql: asyncpg.Connection[Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    """With ``auto_migrate``, the app creates it again, and has missed changes."""
+
+    @subscriber(Wal("orders"))
+    async def handle(order: Order) -> None: ...
+
+    async with app_of(server, handle).running():
+        pass
+    assert "created again" not in caplog.text
+    drop = "select pg_drop_replication_slot(slot_name) from pg_replication_slots where database = current_database()"
+    await eventually(lambda: sql.fetch(f"{drop} and not active"))
+    async with app_of(server, handle).running():
+        assert "was created again: its subscribers have missed all changes" in caplog.text
+
+
+async def test_an_idle_slot_does_not_hold_back_the_log(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
+    @subscriber(Wal("orders"))
+    async def handle(order: Order) -> None: ...
+
+    await sql.execute("create table others (text text)")
+    async with app_of(server, handle).running():
+        await sql.execute("insert into others select repeat('x', 1000) from generate_series(1, 5000)")
+        await until_the_slot_has_caught_up(sql)
 
 
 @pytest.mark.parametrize(
