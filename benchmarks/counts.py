@@ -101,7 +101,7 @@ def _counted(job: Job, count: int) -> tuple[int, int]:
     def count_one(frame: FrameType, event: str, argument: object) -> None:
         nonlocal python, c
         if event == "call":
-            python += 1
+            python += frame.f_code is not _IdleSelector.select.__code__  # a part of the measurement
         elif event == "c_call":
             c += 1
 
