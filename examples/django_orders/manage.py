@@ -1,6 +1,6 @@
 """Django's command line, with `streamfw` among its commands.
 
-pip install 'streamfw[postgres,cli]' django 'psycopg[binary]'
+pip install '../..[postgres,cli]' django 'psycopg[binary]'
 export DATABASE_URL=postgres://localhost/shop
 python manage.py streamfw postgres migrate
 python manage.py migrate --run-syncdb
