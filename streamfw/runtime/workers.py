@@ -301,7 +301,12 @@ class WorkerPool:
         if self.stopping:
             return
         if self.shelf is not None:
-            self.shelf[:0] = deliveries
+            # With `hold(but=)`, later messages of their lanes may be ready. They must not overtake.
+            lanes = {delivery.lane for delivery in deliveries} - {None}
+            ready = list(self.ready)
+            self.ready.clear()
+            self.ready.extend(delivery for delivery in ready if delivery.lane not in lanes)
+            self.shelf[:0] = [*deliveries, *(delivery for delivery in ready if delivery.lane in lanes)]
             return
         self.ready.extendleft(reversed(deliveries))
         self.wake()
