@@ -47,6 +47,8 @@ async def test_rows_that_exist_come_before_their_changes(
 
         table = dict(map(tuple, await sql.fetch("select id, item from orders")))
         await worked_off(lambda: len(copy.items() ^ table.items()))
+        # The mirror can be complete before the last chunk, whose rows came as inserts too.
+        await eventually(lambda: sql.fetchval("select finished from streamfw.table_copy"))
         assert operations["snapshot"] > 5000
         before = operations["snapshot"]
     async with app_of(server, handle).running():  # it is copied once
