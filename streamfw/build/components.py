@@ -84,7 +84,8 @@ def handler_layers(middleware: Sequence[Middleware], user: UsingSubscriber) -> l
 def publish_layers(middleware: Sequence[PublishMiddleware], broker: str) -> list[PublishMiddleware]:
     """Return the publish middleware for one broker. Components among it may have one for each broker."""
     layers: list[PublishMiddleware] = []
-    for layer in middleware:
+    # A tracker stores the message instead of passing it on, so it comes last.
+    for layer in sorted(middleware, key=lambda layer: isinstance(layer, Tracked)):
         given: object = layer
         own = given.for_publishes(broker) if isinstance(given, Component) else None
         layers.append(layer if own is None else own)

@@ -82,9 +82,15 @@ class Sharing:
         origin = origin or Origin(me.app, me.target, me.group)
         owners = owners_of(origin, relays)
         mine = me in owners
-        others = [one for one in owners if one.group != me.group and one.emit == me.emit]
+        alike = [one for one in owners if one.emit == me.emit]
+        home = [one for one in alike if (one.app, one.group) == (origin.app, origin.group)]
+        home = [one for one in home if origin.relays or one.alive]
+        # Owners in other groups leave their copies to the origin's own relay, so those copies do not count.
+        others = [one for one in home or alike if one.group != me.group]
         if mine:
-            others = [one for one in others if one.app == origin.app != me.app and one.group == origin.group]
+            others = [one for one in others if one in home and one.app != me.app]
+        elif not home and any(one.group == me.group for one in alike):
+            others = []  # the copy of this group is meant for that owner
         if me.emit:  # a message is only written while the slot of its group exists
             copied = 0.0 if origin.group != me.group and (others or not mine) else None
         else:
