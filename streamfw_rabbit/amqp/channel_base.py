@@ -87,7 +87,7 @@ class BaseChannel(ABC):
         self._calls: set[asyncio.Task[Any]] = set()
         self._closing: asyncio.Task[None] | None = None
         self._settled_at = float("-inf")
-        self._subtract_in_flight: asyncio.Future[None] = self._loop.create_future()
+        self._when_closed: asyncio.Future[None] = self._loop.create_future()
 
     def __repr__(self) -> str:
         return (
@@ -277,7 +277,7 @@ class BaseChannel(ABC):
         if self.closed is not None:
             return
         self.closed = closed
-        self._subtract_in_flight.set_result(None)
+        self._when_closed.set_result(None)
         pending, self._pending = self._pending, {}
         self._returned.clear()
         self.unconfirmed_bytes = 0
@@ -301,7 +301,7 @@ class BaseChannel(ABC):
                     await self._flushed()
                 recent = self._settled_at + _LINGER - self._loop.time()
                 if self.closed is None and recent > 0:
-                    await asyncio.wait({self._subtract_in_flight}, timeout=recent)
+                    await asyncio.wait({self._when_closed}, timeout=recent)
                 if self.closed is None:
                     await finished(self.library.close(), self._calls)
         except DRIVER_ERRORS as error:

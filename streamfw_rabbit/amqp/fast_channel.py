@@ -104,7 +104,7 @@ class FastChannel(BaseChannel):
 
     def __init__(self, connection: FastConnection, number: int, confirms: bool) -> None:
         super().__init__(connection, connection.library_channel(number, confirms), confirms)
-        self._confirm_channel = connection
+        self._fast_connection = connection
         self.sink = _wire.Sink(number, self._was_confirmed, self._was_returned)
 
     @property
@@ -125,13 +125,13 @@ class FastChannel(BaseChannel):
     def _was_confirmed(self, tag: int, multiple: bool, ok: bool) -> None:
         self._confirmed(tag, multiple, ok)
         if self.on_answers is not None:
-            self._confirm_channel.answered.add(self)
+            self._fast_connection.answered.add(self)
 
     def _send(self, data: bytes) -> None:
-        self._confirm_channel.write(data, self)
+        self._fast_connection.write(data, self)
 
     async def _flushed(self) -> None:
-        await self._confirm_channel.flush()
+        await self._fast_connection.flush()
 
 
 class FastConnection(ServerConnection):

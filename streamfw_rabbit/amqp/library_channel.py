@@ -213,7 +213,7 @@ class LibraryChannel(BaseChannel):
             await asyncio.wait({self._flushing})
         draining = self._loop.create_task(self._drained())
         try:
-            await asyncio.wait((draining, self._subtract_in_flight), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((draining, self._when_closed), return_when=asyncio.FIRST_COMPLETED)
         finally:
             draining.cancel()
 
