@@ -120,7 +120,7 @@ class Worker:
 
     def _open(self) -> sqlite3.Connection:
         waits = 0 if self._changed else self._settings.busy_timeout  # the writer uses `insist`
-        connection = sqlite3.connect(self._settings.path, waits, isolation_level=None, cached_statements=256)
+        connection = sqlite3.connect(self._settings.path, timeout=waits, isolation_level=None, cached_statements=256)
         try:
             mode = self.insist(connection, "pragma journal_mode = wal")[0][0]
             if mode != "wal":
