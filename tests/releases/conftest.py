@@ -8,6 +8,7 @@ import os
 import shutil
 import subprocess
 import sys
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -40,11 +41,16 @@ class Release:
         return done.stdout
 
 
-@pytest.fixture(scope="session", params=["b6f9a05", "495befe"])
-def release(request, tmp_path_factory):
-    return Release(request.param, tmp_path_factory.mktemp(request.param))
+@pytest.fixture(scope="session", params=["b6f9a05", "495befe", "364d440"])
+def release(request, unpack):
+    return unpack(request.param)
 
 
 @pytest.fixture(scope="session")
-def last_release(tmp_path_factory):
-    return Release("495befe", tmp_path_factory.mktemp("last"))
+def unpack(tmp_path_factory):
+    return cache(lambda name: Release(name, tmp_path_factory.mktemp(name)))
+
+
+def only(*names):
+    """Run a test on these releases."""
+    return pytest.mark.parametrize("release", names, indirect=True)

@@ -6,7 +6,7 @@ import sys
 
 import asyncpg
 
-from streamfw import App, DeadLetter, Message, subscriber
+from streamfw import App, DeadLetter, Message, Retry, subscriber
 
 got = []
 
@@ -17,10 +17,19 @@ async def until(condition):
             await asyncio.sleep(0.02)
 
 
-async def queues(store, url, name):
+def source(name, form):
+    if form != "log":
+        return name
+    from streamfw import Shared
+    from streamfw_postgres import Log
+
+    return Shared(Log(name))
+
+
+async def queues(store, url, name, form=""):
     """1 is done, 2 is a dead letter, 3 and 4 wait."""
 
-    @subscriber(name, attempts=3)
+    @subscriber(source(name, form), attempts=3)
     async def handle(number: int, message: Message):
         got.append([number, message.message_id, message.key, message.headers.get("tenant")])
         return DeadLetter("no") if store and number == 2 else None
@@ -40,6 +49,27 @@ async def queues(store, url, name):
     if store:
         async with App(brokers={"default": url}).running() as app:
             await publish(app, 3, 4)
+
+
+async def retries(store, url, name, form):
+    """With and without an order, a message has failed. With an order, another waits behind it. A third is delayed."""
+    plain, ordered = f"{name}-plain", f"{name}-ordered"
+
+    @subscriber(source(plain, form), attempts=1000)
+    @subscriber(source(ordered, form), attempts=1000, ordered_by="key")
+    async def handle(text: str, message: Message):
+        got.append([text, message.attempt > 1])
+        return Retry(after=1) if store else None
+
+    async with App(handle, name=name, brokers={"default": url}).running() as app:
+        if store:
+            await app.publish(plain, "failed")
+            await app.publish(ordered, "first", key="k")
+            await app.publish(ordered, "second", key="k")
+        await until(lambda: len({text for text, _ in got}) >= (2 if store else 4))
+    if store:
+        async with App(brokers={"default": url}).running() as app:
+            await app.publish(plain, "delayed", delay=0.5)
 
 
 async def features(store, url, dsn):
@@ -90,5 +120,5 @@ async def features(store, url, dsn):
 
 if __name__ == "__main__":
     program, phase, *arguments = sys.argv[1:]
-    asyncio.run({"queues": queues, "features": features}[program](phase == "store", *arguments))
-    print(json.dumps(sorted(got)))
+    asyncio.run({"queues": queues, "retries": retries, "features": features}[program](phase == "store", *arguments))
+    print(json.dumps(got))

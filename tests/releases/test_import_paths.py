@@ -1,4 +1,7 @@
-"""Code that has only moved since the last release can be imported from its old place, also if it is internal."""
+"""Code that has only moved since 495befe can be imported from its old place, also if it is internal.
+
+Of later releases, only the public names keep their paths. `test_programs` checks those.
+"""
 
 import ast
 import importlib
@@ -7,7 +10,7 @@ import pytest
 
 from streamfw.deprecated.imports import _MODULES
 
-from .conftest import ROOT
+from .conftest import ROOT, only
 
 pytestmark = [pytest.mark.filterwarnings("ignore::DeprecationWarning"), pytest.mark.usefixtures("parses_source")]
 
@@ -37,8 +40,9 @@ def imports(module, name):
         return False
 
 
-def test_moved_names_keep_their_paths(last_release):
-    old, new = modules(last_release.packages), modules(ROOT)
+@only("495befe")
+def test_moved_names_keep_their_paths(release):
+    old, new = modules(release.packages), modules(ROOT)
     assert _MODULES.keys() & new.keys() == set(), "an alias hides a module"
     names = [(module, name) for module, (_, exported) in old.items() if "._" not in module for name in exported]
     assert len(names) > 1000

@@ -7,7 +7,7 @@ import pytest
 
 from tests.newcomer.blocks import Page
 
-from .conftest import HERE
+from .conftest import HERE, only
 from .surface import breaks
 
 pytestmark = pytest.mark.timeout(300)
@@ -16,6 +16,9 @@ pytestmark = pytest.mark.timeout(300)
 ADAPTED = (":Publisher.bind:", ":health_of:", "streamfw_kafka:Topic:")
 # Steps of building an app or a broker, which no page of b6f9a05 named. The names exist, with other arguments.
 INTERNAL = ("streamfw.handler:compile_call:", "streamfw.injection:Injected:", "streamfw.urls:OptionReader:")
+
+# For slow tests. The releases in between run in the soak.
+FIRST_AND_LAST = only("b6f9a05", pytest.param("495befe", marks=pytest.mark.soak), "364d440")
 
 COMMANDS = """
 import typer
@@ -33,7 +36,7 @@ walk(typer.main.get_command(program), "streamfw")
 
 
 def test_names_and_signatures(release):
-    old = release.then(HERE / "surface.py")
+    old = release.then(HERE / "surface.py", "early" if release.name in ("b6f9a05", "495befe") else "manual")
     new = release.now(HERE / "surface.py", "-", stdin=old)
     assert len(json.loads(old)) > 1000
     known = ADAPTED + INTERNAL if release.name == "b6f9a05" else ()
@@ -52,6 +55,7 @@ def test_commands_and_flags(release):
     assert old - new == set()
 
 
+@FIRST_AND_LAST
 def test_the_demo(release):
     assert json.loads(release.now("-m", "examples.webhooks", "--rounds", "1", "--json"))["differences"] == []
 
@@ -68,6 +72,7 @@ async def test_page(page, empty_directory):
     assert " passed" in release.now("-m", "pytest", "-q", "--tb=short", "-o", "asyncio_mode=auto", cwd=tmp_path)
 
 
+@FIRST_AND_LAST
 def test_the_broker_of_the_guide(release, tmp_path):
     Page(release.folder / "docs/writing-a-broker.md").write(tmp_path)
     # The released examples have a race of their own: they create folders that another thread may be renaming.
@@ -79,9 +84,10 @@ def test_the_broker_of_the_guide(release, tmp_path):
     assert " passed" in release.now("-m", "pytest", *arguments, cwd=tmp_path)
 
 
-def test_a_store_of_the_last_release(last_release, tmp_path):
+@only("495befe")
+def test_a_store_that_is_offered_by_flags(release, tmp_path):
     """Its memory broker stands for a third party's, which offers the stores by flags."""
-    shutil.copytree(last_release.packages / "streamfw/memory", tmp_path / "theirs")
+    shutil.copytree(release.packages / "streamfw/memory", tmp_path / "theirs")
     (tmp_path / "test_theirs.py").write_text("""
 import pytest, theirs
 from streamfw.inbox.marks import MarkStore
@@ -94,4 +100,4 @@ class TestTheirs(StoreConformance):
         assert broker.offers(MarkStore) and not isinstance(broker.new_connection(), MarkStore)
         return broker
 """)
-    assert " passed" in last_release.now("-m", "pytest", "-q", "--tb=short", "-o", "asyncio_mode=auto", cwd=tmp_path)
+    assert " passed" in release.now("-m", "pytest", "-q", "--tb=short", "-o", "asyncio_mode=auto", cwd=tmp_path)

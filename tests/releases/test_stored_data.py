@@ -5,10 +5,16 @@ from uuid import uuid4
 
 import pytest
 
-from .conftest import HERE
+from tests.sqs.kit import Server, bodies
+
+from .conftest import HERE, only
 
 pytestmark = pytest.mark.timeout(300)
-OPTIONS = {"database": ["AUTO_MIGRATE"], "kafka": ["CREATE_TOPICS"], "rabbit": []}
+FIRST_BROKERS = ("postgres", "kafka", "rabbit")
+STORES = [
+    *((name, kind) for name in ("b6f9a05", "495befe") for kind in FIRST_BROKERS),
+    *(("364d440", kind) for kind in (*FIRST_BROKERS, "sqlite", "mysql", "redis", "log")),
+]
 
 
 def stored_and_opened(release, program, *arguments):
@@ -16,16 +22,57 @@ def stored_and_opened(release, program, *arguments):
     return json.loads(release.now(HERE / "storing.py", program, "open", *arguments))
 
 
-@pytest.mark.parametrize("server", OPTIONS)
-def test_positions_messages_and_dead_letters(release, server, request, monkeypatch):
-    url = request.getfixturevalue(server).dsn if server == "database" else request.getfixturevalue(server).url
-    for option in OPTIONS[server]:
-        monkeypatch.setenv(f"STREAMFW_BROKERS__DEFAULT__{option}", "true")
-    got = stored_and_opened(release, "queues", url, f"released-{uuid4().hex[:8]}")
-    assert got == [[number, f"m{number}", "ключ", "ä"] for number in (2, 3, 4)]
+@pytest.fixture
+def url(kind, request, tmp_path):
+    match kind:
+        case "sqlite":
+            return f"sqlite:///{tmp_path}/released.db"
+        case "postgres" | "log":
+            return f"{request.getfixturevalue('database').dsn}&auto_migrate=true"
+        case "kafka":
+            request.getfixturevalue("monkeypatch").setenv("STREAMFW_BROKERS__DEFAULT__CREATE_TOPICS", "true")
+    return request.getfixturevalue("own_redis" if kind == "redis" else kind).url
 
 
-@pytest.mark.parametrize("release", ["495befe"], indirect=True)
+@pytest.mark.parametrize(("release", "kind"), STORES, indirect=["release"])
+def test_positions_messages_and_dead_letters(release, kind, url):
+    got = stored_and_opened(release, "queues", url, f"released-{uuid4().hex[:8]}", kind)
+    assert sorted(got) == [[number, f"m{number}", "ключ", "ä"] for number in (2, 3, 4)]
+
+
+@only("364d440")
+@pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql", "redis", "log"])
+def test_attempts_order_and_delays(release, kind, url):
+    got = stored_and_opened(release, "retries", url, "released", kind)
+    assert sorted(got) == [["delayed", False], ["failed", True], ["first", True], ["second", False]]
+    assert got.index(["first", True]) < got.index(["second", False])
+
+
+@only("364d440")
+def test_queues_of_sqs(release, database, tmp_path, monkeypatch):
+    typed = {"n": {"DataType": "Number", "StringValue": "7"}}
+    with monkeypatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(release.packages))
+        with Server(tmp_path, "--broker", database.dsn) as old:
+            standard, fifo = old.queue(), old.queue(fifo=True)
+            standard.send("deleted")
+            standard.delete(*standard.poll())
+            (sent,) = standard.send("ключ", MessageAttributes=typed)
+            standard.send("delayed", DelaySeconds=900)
+            fifo.send("first", "second", MessageGroupId="g")
+            (in_flight,) = fifo.poll(limit=1)
+    with Server(tmp_path, "--broker", database.dsn) as new:
+        standard, fifo = standard.on(new), fifo.on(new)
+        (got,) = standard.poll()
+        assert (got["MessageId"], got["Body"], got["MessageAttributes"]) == (sent["MessageId"], "ключ", typed)
+        assert (standard.counts(), standard.attributes()["VisibilityTimeout"]) == ((0, 1, 1), "3600")
+        fifo.send("first", MessageGroupId="g")  # a duplicate
+        assert fifo.counts() == (1, 1, 0)
+        fifo.delete(in_flight)
+        assert bodies(fifo.poll()) == ["second"]
+
+
+@only("495befe", "364d440")
 def test_the_tables_of_features_and_a_slot(release, database):
     got = stored_and_opened(release, "features", f"{database.dsn}&auto_migrate=true", database.dsn)
     assert set(got) == {"new", "tracked", "unique", "fair", "outbox", "row 2"}
