@@ -56,7 +56,7 @@ from .limit import LimitKind
 from .message import Outgoing
 from .outcome import Outcome
 from .store.transactions import UnitOfWork
-from .subscription import NamesQueue, Order, PumpControl, Route, Routed, Subscription
+from .subscription import NamesQueue, Order, PumpControl, Route, Routed, Subscription, Waiting
 
 __all__ = [
     "REPLY_PREFIX",
@@ -77,6 +77,7 @@ __all__ = [
     "Source",
     "Subscription",
     "UnitOfWork",
+    "Waiting",
 ]
 
 Position: TypeAlias = Literal["earliest", "latest"] | datetime | Mapping[int, int]
@@ -114,6 +115,8 @@ class Capabilities(ReleasedFlags, frozen=True, kw_only=True):
     - `delay`: the largest delay in seconds after the due time of ``publish(delay=)`` and `Retry`. Messages never come
       early. None: no delayed publishing.
     - `release`: takes back a single message without counting an attempt. Otherwise only `close` does.
+    - `release_keys`: an ordered source does that too, for all fetched messages of a key together. It keeps their order,
+      also against a fetch that is under way.
     - `attempts`: ``durable`` counts survive the process, and a delivery counts if its process died. Then the source
       also ends messages that killed their process in each of the `Subscription.attempts`. It moves them to the dead
       letters without another delivery, and spares those that only happened to be in the process. ``process``: counts of
@@ -141,6 +144,7 @@ class Capabilities(ReleasedFlags, frozen=True, kw_only=True):
     longest_pause: float | None = None
     delay: float | None = None
     release: bool = False
+    release_keys: bool = False
     attempts: Literal["durable", "process"] = "process"
     dead_letter: bool = False
     ordered_by: frozenset[Order] = frozenset()
@@ -227,7 +231,11 @@ class Source(ABC):
 
     def note_attempt(self, delivery: Delivery) -> None:  # noqa: B027 - the default is meant: most logs cannot store it
         """The runtime retries this delivery in the process, and `Delivery.attempt` is the number of the next attempt.
-        Store it if the broker can, so that another process goes on counting. Must not raise."""
+        Store it and `PumpControl.pause_left` if the broker can, so that another process goes on counting and waiting.
+        Also called for a retry that is not counted, and during a drain. Must not raise."""
+
+    async def commit_finished(self) -> None:  # noqa: B027 - the default is meant: they are durable already
+        """Make the recorded settlements durable, because a message that may kill the process is about to begin."""
 
     def holds_back(self, delivery: Delivery) -> bool:
         """Return whether messages behind this unsettled delivery are already settled. They would be repeated if it did

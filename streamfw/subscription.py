@@ -3,22 +3,40 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
-from typing import Literal, Protocol, TypeAlias, runtime_checkable
+from typing import Literal, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
+from .brokerkit.solo import Solo
 from .delivery import Delivery
-from .deprecated.members import renamed_method
+from .deprecated.members import completed_pump, renamed_method
 from .limit import Permits
 from .message import Headers
-from .outcome import Outcome
+from .outcome import DeadLetter, Outcome
 
-__all__ = ["NamesQueue", "Order", "PumpControl", "Route", "Routed", "Subscription"]
+__all__ = ["NamesQueue", "Order", "PumpControl", "Route", "Routed", "Subscription", "Waiting"]
 
 Order = Literal["key", "partition"]
 
 
+class Waiting(NamedTuple):
+    """A delivery that must not begin for `seconds`. With `holds_key`, the later ones of its key must not either."""
+
+    delivery: Delivery
+    seconds: float = 0.0
+    holds_key: bool = False
+
+
 @renamed_method("vouch", "claims_valid_for", look="check")
 class PumpControl(Protocol):
-    """How a source holds its pump while deliveries move to another process. Costs a comparison per message."""
+    """The pump of a subscriber, as its source sees it. Costs a comparison per message."""
+
+    solo: Solo
+    """Stops the other subscribers of the app while a message runs that may have killed its process."""
+    on_crowded: Callable[[], None] | None
+    """Set by a source that can store waiting deliveries. Called when they leave no room to fetch others."""
+
+    @property
+    def held(self) -> tuple[int, int]:
+        """How many deliveries wait for a retry or a limit, or behind such a delivery, and how many may."""
 
     def hold(self) -> None:
         """Start nothing new. Running handlers continue, and queued messages stay queued."""
@@ -37,6 +55,27 @@ class PumpControl(Protocol):
     def take_back(self, wanted: Callable[[Delivery], bool]) -> Sequence[Delivery]:
         """Remove and return matching deliveries that have not begun, in order. They are neither handled nor settled
         here. Running deliveries stay, and so do those that wait for a retry."""
+
+    def take_waiting(self, wanted: Callable[[Delivery], bool]) -> Sequence[Waiting]:
+        """Remove and return matching deliveries that wait for a retry, and all that are queued behind them. It also
+        works during a drain, but then the deliveries behind may be left to `Source.close`."""
+
+    def pause_left(self, delivery: Delivery) -> float:
+        """Return the seconds until a retry that waits in the process is due, or 0. Valid from `Source.note_attempt`
+        until the source is closed."""
+
+    def postpone(self, delivery: Delivery, seconds: float) -> None:
+        """Let a delivery that `Source.fetch` is about to return wait like a retry, in its place in its lane."""
+
+    def at_work(self) -> Sequence[Delivery]:
+        """Return the deliveries whose handlers run, or have ended without a call of `Source.settle` yet."""
+
+    def crowded(self, why: str | None) -> None:
+        """Report that waiting deliveries fill a limit of the source, which `why` names. Health then fails, and names
+        the key that they wait for. None: there is room again."""
+
+    def end_unhandled(self, delivery: Delivery, outcome: DeadLetter) -> None:
+        """Make a dead letter of a delivery that was not fetched, for sources without `Capabilities.dead_letter`."""
 
     def ended(self, outcome: Outcome, count: int) -> None:
         """Count messages that the source has ended without a delivery, as `DeadLetter` or `Drop`."""
@@ -159,15 +198,21 @@ class Subscription:
         self.member = member
         self.elsewhere = elsewhere
         self.permits = permits
-        self.pump: PumpControl = pump if pump is not None else _NoPump()
+        self.pump: PumpControl = NoPump() if pump is None else completed_pump(pump, NoPump)
 
     def __repr__(self) -> str:
         return f"Subscription({self.name!r}, group={self.group!r})"
 
 
 @renamed_method("vouch", "claims_valid_for", look="check")
-class _NoPump:
+class NoPump:
     """Used when a source runs without a runtime."""
+
+    held = (0, 10_000)
+
+    def __init__(self) -> None:
+        self.solo = Solo()
+        self.on_crowded: Callable[[], None] | None = None
 
     def hold(self) -> None: ...
 
@@ -179,6 +224,21 @@ class _NoPump:
 
     def take_back(self, wanted: Callable[[Delivery], bool]) -> Sequence[Delivery]:
         return ()
+
+    def take_waiting(self, wanted: Callable[[Delivery], bool]) -> Sequence[Waiting]:
+        return ()
+
+    def pause_left(self, delivery: Delivery) -> float:
+        return 0.0
+
+    def postpone(self, delivery: Delivery, seconds: float) -> None: ...
+
+    def at_work(self) -> Sequence[Delivery]:
+        return ()
+
+    def crowded(self, why: str | None) -> None: ...
+
+    def end_unhandled(self, delivery: Delivery, outcome: DeadLetter) -> None: ...
 
     def ended(self, outcome: Outcome, count: int) -> None: ...
 

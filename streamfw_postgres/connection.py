@@ -10,11 +10,11 @@ from weakref import WeakValueDictionary
 
 import asyncpg
 
-from streamfw.broker import REPLY_PREFIX, Connection, Health, Source, Subscription
+from streamfw.broker import Connection, Health, Source, Subscription
 from streamfw.brokerkit.combining import Combined
-from streamfw.brokerkit.leases.suspects import Neighbour, Solo
+from streamfw.brokerkit.leases.suspects import Neighbour
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable, PublishError
-from streamfw.message import REPLY_TO, Outgoing
+from streamfw.message import Outgoing
 from streamfw.outbox.store import Emitting
 from streamfw.shared.options import Shared
 from streamfw.store.transactions import Transactions
@@ -110,7 +110,6 @@ class PostgresConnection(
         self.statements = Statements(settings.schema)
         self.lock_statements = LockStatements(settings.schema)
         self.closed = False
-        self.solo = Solo()
         self.pool = HandlerPool(
             database.connect, settings.pool_size, settings.isolation, settings.command_timeout, settings.dsn
         )
@@ -281,8 +280,6 @@ class PostgresConnection(
             source = self._source(subscription, await self._subscribe(subscription))
         self._check(subscription)  # others have opened meanwhile
         self._sources.append(source)
-        if not subscription.name.startswith(REPLY_PREFIX):  # a message that is handled alone may wait for a reply
-            self.solo.sources.append(source)
         try:
             await source.begin()
         except BaseException:
@@ -354,7 +351,6 @@ class PostgresConnection(
             for address in _addresses(one.subscription) if one is source else ():
                 self._wakes.discard(address, source)
         self._sources = [one for one in self._sources if one is not source]
-        self.solo.sources = [one for one in self.solo.sources if one is not source]
 
     def available(self, queue: str) -> None:
         """Wake the other subscribers of a queue, here and in other processes, because messages were given back."""
@@ -367,9 +363,6 @@ class PostgresConnection(
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `Connection.publish`. An accepted message is committed."""
         self.check_open()
-        alone = self.solo.alone
-        if alone is not None and any(REPLY_TO in message.headers for message in messages):
-            alone.needs_others.set()
         if self.routes:
             return await self.routes.divided(messages, self._publish_unique_or_not, self._into_tables.publish)
         first = messages[0].unique if messages else None  # almost always the only one

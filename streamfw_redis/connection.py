@@ -8,9 +8,8 @@ from collections.abc import Iterable, Sequence
 from streamfw.administration import Administration, DeadLetters, QueueStatus
 from streamfw.broker import REPLY_PREFIX, Connection, Health, Source, Subscription
 from streamfw.brokerkit.cancellation import to_its_end
-from streamfw.brokerkit.leases.suspects import Solo
 from streamfw.errors import BrokerError, BrokerRefused, PublishError
-from streamfw.message import REPLY_TO, Message, Outgoing
+from streamfw.message import Message, Outgoing
 
 from .admin import queues
 from .admin.dead_letters import RedisDeadLetters
@@ -44,7 +43,7 @@ class RedisConnection(Administration, Connection):
         self._settings, self._client = settings, Client(settings)
         self._publisher = Publisher(self._client, settings.max_body)
         self._sources: list[StreamSource | ChannelSource] = []
-        self.solo, self.closed = Solo(), False
+        self.closed = False
 
     async def begin(self) -> None:
         """See `Connection.begin`."""
@@ -72,8 +71,6 @@ class RedisConnection(Administration, Connection):
             source = ChannelSource(self._client, subscription, self._settings.command_timeout, self.forget)
         else:
             source = StreamSource(self, self._client, subscription, self._settings)
-            if not subscription.name.startswith(REPLY_PREFIX):  # a message that is handled alone may wait for a reply
-                self.solo.sources.append(source)
         self._sources.append(source)
         try:
             await source.begin()
@@ -85,7 +82,6 @@ class RedisConnection(Administration, Connection):
     def forget(self, source: object) -> None:
         """Note that a source was closed."""
         self._sources = [one for one in self._sources if one is not source]
-        self.solo.sources = [one for one in self.solo.sources if one is not source]
 
     def available(self, queue: str) -> None:
         """Wake the sources of a name in this process."""
@@ -96,8 +92,6 @@ class RedisConnection(Administration, Connection):
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `Connection.publish`. An accepted message is as durable as the server's ``appendfsync`` makes it."""
         self._client.check_open()
-        if self.solo.alone is not None and any(REPLY_TO in message.headers for message in messages):
-            self.solo.alone.needs_others.set()
         answers = await self._publisher.publish(messages)
         for name in {message.name for message in messages if message.delay}:
             self.available(name)  # they learn when it is due

@@ -17,6 +17,7 @@ from streamfw.broker import Broker, Connection, Position
 from streamfw.brokerkit.backoff import backoff
 from streamfw.brokerkit.cancellation import to_its_end
 from streamfw.brokerkit.option_errors import near, no_broker
+from streamfw.brokerkit.solo import Solo
 from streamfw.build.built import Built, BuiltSubscriber, subscriptions_at
 from streamfw.component import RunningApp
 from streamfw.config.settings import Settings
@@ -64,6 +65,7 @@ class AppRun:
         self._late = LateBrokers(self.connections, self._join, self.failed, settings.wait)
         self.inboxes: dict[str, ReplyInbox] = {}
         self.pumps: list[Pump] = []
+        self._solo = Solo()
         self._pausing: dict[Pump, asyncio.Task[None]] = {}
         self._resuming = asyncio.Lock()
         self.state: tuple[object, ...] = ()
@@ -91,7 +93,8 @@ class AppRun:
             capabilities, member = self._built.brokers[name].capabilities, os.urandom(8).hex()
             reachability = self._built.publish_paths[name].reachability
             connection = self.connection(name)
-            inbox = self.inboxes[name] = ReplyInbox(name, connection, capabilities, member, self.failed, reachability)
+            inbox = ReplyInbox(name, connection, capabilities, member, self.failed, reachability, self._solo)
+            self.inboxes[name] = inbox
         return inbox
 
     async def seek(self, subscriber: str | Callable[..., Any], to: Position) -> None:
@@ -130,7 +133,7 @@ class AppRun:
         if (pausing := self._pausing.get(one.pump)) is not None:
             await asyncio.wait([pausing])
         earlier = Counters.sum((one.earlier, one.pump.counters))
-        pump = Pump(one.make_plan(one.source), self.failed)
+        pump = Pump(one.make_plan(one.source), self.failed, self._solo)
         await pump.open(self.connection(one.broker))
         if self._draining:
             await pump.source.close()
@@ -243,7 +246,7 @@ class AppRun:
 
     async def _start(self) -> None:
         for one in self._built.subscribers:
-            one.pump, one.earlier = Pump(one.make_plan(one.source), self.failed), Counters()
+            one.pump, one.earlier = Pump(one.make_plan(one.source), self.failed, self._solo), Counters()
         connected = list(self.connections)
         for name in connected:
             await self._expect(name)

@@ -13,6 +13,7 @@ import msgspec
 from . import warn
 
 C = TypeVar("C", bound=type)
+P = TypeVar("P")
 F = TypeVar("F", bound=Callable[..., Any])
 
 
@@ -85,6 +86,17 @@ def place_of(source: object, group: str, default: Hashable) -> Hashable:
         return default
     warn(f"{type(source).__name__}.place", "queue_of")
     return cast(Hashable, place(group))
+
+
+def completed_pump(pump: P, complete: Callable[[], P]) -> P:
+    """Accept a `PumpControl` with only its first six methods. `complete` makes a pump that supplies the others."""
+    if hasattr(pump, "solo"):
+        return pump
+    whole = complete()
+    for name in ("hold", "quiesce", "release", "take_back", "ended", "claims_valid_for"):
+        if hasattr(pump, name):
+            setattr(whole, name, getattr(pump, name))
+    return whole
 
 
 def released_app(cls: C) -> C:

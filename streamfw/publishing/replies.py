@@ -23,6 +23,7 @@ import msgspec
 
 from streamfw.administration import Administration
 from streamfw.broker import REPLY_PREFIX, Capabilities, Connection, Order, Subscription
+from streamfw.brokerkit.solo import Solo
 from streamfw.errors import ArgumentError, BrokerError, NotRunning, Rejected, ReplyTimeout, Unroutable, Unsupported
 from streamfw.message import CORRELATION_ID, NO_HEADERS, REPLY_TO, Headers, Message, Outgoing, new_message_id
 from streamfw.middleware import Call
@@ -57,8 +58,9 @@ class ReplyInbox:
         member: str,
         failed: Callable[[BaseException], None],
         reachability: Reachability,
+        solo: Solo,
     ) -> None:
-        self._reachability = reachability
+        self._reachability, self._solo = reachability, solo
         self.broker, self.address = broker, f"{REPLY_PREFIX}{member}"
         self.late = 0
         self._member = member.encode()
@@ -80,6 +82,7 @@ class ReplyInbox:
         """Publish `message` with `send` and return its reply. Raises `ReplyTimeout` after `timeout` seconds,
         `PublishError`, `BrokerError` if the reply was lost with the connection, or `Unsupported` on brokers without
         replies."""
+        self._solo.note_request()
         await self._open()
         identity = message.headers.get(CORRELATION_ID) or new_message_id()
         if identity in self._waiting:

@@ -174,7 +174,7 @@ class BatchWorkerPool(WorkerPool):
             self._collect(messages)
 
     async def _handle(self, slot: Slot, messages: list[Delivery]) -> None:
-        if self.clock() > self.claims_valid_until and not self.is_still_ours(slot, messages):
+        if self.clock() > self.unchecked_until and not self.may_begin(slot, messages):
             return
         lanes: dict[Hashable, None] = {}
         if self.lanes.table:

@@ -17,11 +17,10 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Hashable, Sequence
 
-from streamfw.broker import Delivery
-from streamfw.brokerkit.pump_work import Waiting
+from streamfw.broker import Delivery, Waiting
 
 __all__ = ["Lanes"]
 
@@ -96,6 +95,25 @@ class Lanes:
         self._unhold(delivery)
         self._again(delivery)
         return True
+
+    def pause_left(self, delivery: Delivery) -> float:
+        """Return the seconds until a waiting retry is due, or 0."""
+        if id(delivery) not in self.retries:
+            return 0.0
+        return max(0.0, self._timers[id(delivery)][2] - self._clock())
+
+    def largest_wait(self) -> tuple[Delivery, int]:
+        """Return a waiting delivery of the key with the most held messages, and their number. Something must wait."""
+        counts: Counter[Hashable] = Counter()
+        first: dict[Hashable, Delivery] = {}
+        for _, delivery, _ in list(self._timers.values()):
+            key = id(delivery) if delivery.key is None else delivery.key
+            first.setdefault(key, delivery)
+            counts[key] += 1
+            if id(delivery) not in self._passed:
+                counts[key] += len(self.table.get(delivery.lane) or ())
+        key, count = counts.most_common(1)[0]
+        return first[key], count
 
     def has_lane(self, delivery: Delivery) -> bool:
         """Return whether a delivery that has waited still has its lane. To be asked once."""

@@ -17,18 +17,19 @@ import random
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Literal
 
-from streamfw.broker import Connection, Delivery, Health, Settlement, Source
+from streamfw.broker import Connection, Delivery, Health, Settlement
 from streamfw.brokerkit.backoff import backoff
-from streamfw.brokerkit.pump_work import Waiting
 from streamfw.brokerkit.signal import Signal
-from streamfw.deprecated.members import renamed_method
+from streamfw.brokerkit.solo import Solo
 from streamfw.errors import BrokerClosed, BrokerError, SettleError
 from streamfw.observe.logs import SubscriberLog
 from streamfw.outcome import RELEASE, SETTLED, DeadLetter, Drop, NotBegun, NotYet, Outcome, Release, Retry
+from streamfw.util.printable import one_line
 
 from .batch_workers import BatchWorkerPool
+from .control import Control
 from .lanes import Lanes
-from .plan import Counters, Plan
+from .plan import Plan
 from .prefetch import Prefetch
 from .settler import Settler
 from .shared_workers import SharedWorkerPool
@@ -42,27 +43,24 @@ GRACE = 5.0  # seconds for the last settlements after the handlers' deadline
 CALM = 30.0  # seconds after which a reopened source counts as healthy
 PAUSE = (0.05, 0.5)  # seconds before an unsettled message is retried
 REST = (0.5, 1.5)  # seconds before the next transaction after one failed to open
+STALLED = 5.0  # seconds without a fetch until messages that wait for a limit count as blocking the others
 QUIET = 60.0  # seconds between two warnings about waiting messages
 OPENING = "starting handlers"  # they need their transaction and their codec
 
 
-@renamed_method("vouch", "claims_valid_for", look="check")
-class Pump:
-    """Runs one subscriber. `failed` is called once with the error that ends it."""
+class Pump(Control):
+    """Runs one subscriber. `failed` is called once with the error that ends it. The pumps of an app share `solo`."""
 
-    def __init__(self, plan: Plan, failed: Callable[[BaseException], None]) -> None:
-        self.plan, self.log = plan, SubscriberLog(plan.where, plan.subscription)
-        self.counters = Counters()
-        self.in_flight = 0
+    def __init__(self, plan: Plan, failed: Callable[[BaseException], None], solo: Solo | None = None) -> None:
+        super().__init__(plan, solo or Solo())
+        self.log = SubscriberLog(plan.where, plan.subscription)
         self.state: Literal["starting", "live", "draining", "stopped"] = "starting"
         self.error: BaseException | None = None
         self.troubles: dict[str, BaseException] = {}  # current problems, which are retried
         self._failed = failed
         self._stopping = False
         self._free, self._to_settle, self._retry = Signal(), Signal(), Signal()
-        self._done: list[Settlement] = []
         self._tasks: list[asyncio.Task[None]] = []
-        self.on_crowded: Callable[[], None] | None = None
         self._warned_held, self._warned_pause = -math.inf, False
         self._attempts = 0  # attempts to reopen the source since the last fetched message
         self._reopened = (0, -math.inf)  # count of fetched messages, and time, at the last reopening
@@ -70,6 +68,9 @@ class Pump:
         at_work = plan.workers * (plan.batch.size if plan.batch else 1)
         start = max(plan.capabilities.prefetch, 2 * at_work)
         self.prefetch = Prefetch(at_work, start, plan.subscription.prefetch, plan.max_bytes, plan.prefetch)
+        self._moved = (0, plan.clock())  # count of fetched messages, and the tick that first saw it
+        caps = plan.capabilities
+        self._gives_back = caps.release and (caps.release_keys or not plan.subscription.ordered_by)
         self._ticker: asyncio.TimerHandle | None = None
         self._soon: asyncio.TimerHandle | None = None
         self.lanes = Lanes(self._again, plan.clock)
@@ -107,12 +108,13 @@ class Pump:
         """Open the source. Raises `BrokerError`."""
         if self.plan.limiter is not None:
             await self.plan.limiter.connect(self.plan.subscription)
-        self.source: Source = await connection.open(self.plan.subscription)
+        self.source = await connection.open(self.plan.subscription)
 
     def start(self) -> None:
         """Begin to fetch, handle and settle."""
         loop = asyncio.get_running_loop()
         self.state = "live"
+        self.solo.join(self)
         if self.plan.limiter is not None:
             self.plan.limiter.open(self.lanes.now, lambda: self.worker_pool.ready)
         self.worker_pool.start()
@@ -124,6 +126,9 @@ class Pump:
     def _tick(self) -> None:
         """Adapt once per second while there are messages. Slow handlers cause no fetches, which would do it."""
         self._ticker = asyncio.get_running_loop().call_later(TICK, self._tick) if self.in_flight else None
+        if self.counters.fetched != self._moved[0]:
+            self._moved = self.counters.fetched, self.plan.clock()
+        self.worker_pool.postponed.prune()
         self._adapt()
         self._give_surplus_back()
         self._make_room()
@@ -138,6 +143,8 @@ class Pump:
         self._soon = None
         self._adapt()
         self._give_surplus_back()
+        if self._gives_back and self.worker_pool.ready and not self._stopping:  # a slow handler may come next
+            self._look_soon()
 
     def _adapt(self) -> None:
         now, worker_pool = self.plan.clock(), self.worker_pool
@@ -194,7 +201,9 @@ class Pump:
         if self.plan.limiter is not None:
             await self._safely("giving its rate back", self.plan.limiter.close(), GRACE)
         if not self.stuck:
+            self.solo.quit(self)
             await self._safely("close", self.source.close(), GRACE)
+        self.lanes.cancel(lambda delivery: True)
         self.state = "stopped"
 
     async def _end_what_holds_back(self, deadline: float) -> None:
@@ -252,13 +261,29 @@ class Pump:
             return Health(False, trouble)
         if overdue := self.worker_pool.overdue():
             return Health(False, overdue)
-        if self.on_crowded is None and self.lanes.retries and self._crowded:
-            return Health(
-                False,
-                f"{self.lanes.held} messages wait for a retry or behind one, so no others are fetched: mend the "
-                "failure, set attempts=, or raise held= and max_bytes=",
-            )
+        if blocked := self._blocked_by_waiting():
+            return Health(False, blocked)
         return self.source.health()
+
+    def _blocked_by_waiting(self) -> str:
+        """Describe the waiting messages if they keep all others from being fetched. Otherwise return an empty text."""
+        if not self.lanes.held or not (self._source_crowded or self._crowded):
+            return ""
+        fetched, since = self._moved
+        stalled = fetched == self.counters.fetched and self.plan.clock() - since >= STALLED
+        # A limit ends its waits by itself, and a source with `on_crowded` makes room.
+        if not stalled and (self.on_crowded is not None or not self.lanes.retries):
+            return ""
+        cause, advice = "a retry", "mend the failure, set attempts="
+        if not self.lanes.retries:
+            cause, advice = "a limit", "raise the limit"
+        first, count = self.lanes.largest_wait()
+        named = f"message {one_line(first.message_id)}" if first.key is None else f"key {one_line(repr(first.key))}"
+        bound = f" ({self._source_crowded})" if self._source_crowded else ""
+        return (
+            f"{self.lanes.held} messages wait for {cause} or behind one, so no others are fetched{bound}; {named} "
+            f"has {count} of them: {advice}, or raise held= and max_bytes="
+        )
 
     # -- fetch
 
@@ -301,6 +326,8 @@ class Pump:
 
     def _room(self) -> int:
         """Return how many messages to fetch now. 0: wait for more room."""
+        if self._aside:
+            return 0
         held = self.lanes.held
         room = 0 if held >= self.plan.held else self._room_beside(held)
         if not room and self.lanes.table and self.worker_pool.has_idle and not self.worker_pool.ready:
@@ -344,10 +371,13 @@ class Pump:
 
     def _give_surplus_back(self) -> None:
         """Release messages that will not begin soon, if workers are slower than expected."""
-        if not self.plan.capabilities.release or self.plan.subscription.ordered_by or self._stopping:
-            return
         ready = self.worker_pool.ready
-        surplus = [ready.pop() for _ in range(self.prefetch.surplus(len(ready)))]
+        if not self._gives_back or self._stopping or not (count := self.prefetch.surplus(len(ready))):
+            return
+        if self.plan.subscription.ordered_by:
+            surplus = self.worker_pool.take_last_lanes(count)
+        else:
+            surplus = [ready.pop() for _ in range(count)]
         self.counters.released += sum(not delivery.lost for delivery in surplus)
         for delivery in surplus:
             if delivery.lost:
@@ -441,14 +471,11 @@ class Pump:
             here = self._retries_here or short or self._keeps_lane(delivery)
             comes_again = delivery.lost and self.on_crowded is not None  # it would only block its successor
             if not comes_again and (here or not self.source.can_retry(delivery)):
-                if not self._stopping:  # otherwise it is left to the source, with those behind it in its lane
-                    keeps_lane = self.plan.retries_hold_key
-                    delivery.attempt += outcome.counted
-                    if outcome.counted or not keeps_lane:  # a source that holds the key has to free it
-                        self.source.note_attempt(delivery)
-                    self.lanes.wait(delivery, self._not_too_long(outcome.after or 0.0), keeps_lane)
-                    return keeps_lane
-                return True
+                keeps_lane = self.plan.retries_hold_key
+                delivery.attempt += outcome.counted
+                self.lanes.wait(delivery, self._not_too_long(outcome.after or 0.0), keeps_lane)
+                self.source.note_attempt(delivery)
+                return keeps_lane
         elif isinstance(outcome, DeadLetter):
             counters.dead += 1
             if not caps.dead_letter:
@@ -513,117 +540,3 @@ class Pump:
         else:
             self.worker_pool.front([delivery])
         self._make_room()
-
-    # -- PumpControl: a source holds the pump while deliveries move
-
-    def hold(self) -> None:
-        """See `streamfw.broker.PumpControl`."""
-        self.worker_pool.hold()
-        if self.plan.limiter is not None:
-            self.plan.limiter.interrupt()
-
-    async def quiesce(self, seconds: float, finish: Callable[[Delivery], bool] | None = None) -> bool:
-        """See `streamfw.broker.PumpControl`."""
-        deadline = asyncio.get_running_loop().time() + seconds
-        if not await self._is_quiet(deadline):
-            return False
-        if finish is None:
-            return True
-        self.worker_pool.hold(but=finish)
-        try:
-            return await self._is_quiet(deadline)
-        finally:
-            self.worker_pool.hold()
-
-    @property
-    def _quiet(self) -> bool:
-        return not (self.worker_pool.running or self.worker_pool.ready or self.settler.busy)
-
-    async def _is_quiet(self, deadline: float) -> bool:
-        loop = asyncio.get_running_loop()
-        quiet = Signal()
-        waiters = (self.worker_pool.quiet, self.settler.rested)
-        for waiting in waiters:
-            waiting.add(quiet)
-        try:
-            while not self._quiet:
-                self.settler.hurry()
-                left = deadline - loop.time()
-                if left <= 0:
-                    return False
-                await quiet.wait_for(left)
-            return True
-        finally:
-            for waiting in waiters:
-                waiting.discard(quiet)
-
-    def release(self, drop: Callable[[Delivery], bool] | None = None) -> Sequence[Delivery]:
-        """See `streamfw.broker.PumpControl`."""
-        if self.worker_pool.shelf is None:
-            return ()
-        gone: list[Delivery] = []
-        if drop is not None:
-            self.worker_pool.lose(drop)
-            gone, behind = self.lanes.cancel(drop)
-            self.worker_pool.front(behind)
-        gone += self.worker_pool.unhold(drop)
-        self.counters.lost += len(gone)
-        self._subtract_in_flight(len(gone))
-        return gone
-
-    def take_back(self, wanted: Callable[[Delivery], bool]) -> Sequence[Delivery]:
-        """See `streamfw.broker.PumpControl`."""
-        worker_pool = self.worker_pool
-        held = worker_pool.shelf is not None
-        worker_pool.hold()
-        waiting = worker_pool.shelf or []
-        taken = [delivery for delivery in waiting if wanted(delivery)]
-        if taken:
-            worker_pool.shelf = [delivery for delivery in waiting if not wanted(delivery)]
-        if not held:
-            worker_pool.unhold()
-        self.counters.released += len(taken)
-        self._subtract_in_flight(len(taken))
-        return taken
-
-    def take_waiting(self, wanted: Callable[[Delivery], bool]) -> Sequence[Waiting]:
-        """See `PumpWork`."""
-        held = self.worker_pool.shelf is not None
-        self.worker_pool.hold()
-        taken = self.lanes.take_waiting(wanted)
-        lanes = {one.delivery.lane for one in taken if one.holds_key}
-        self.in_flight -= len(taken)
-        behind = self.take_back(lambda delivery: delivery.lane in lanes)
-        if not held:
-            self.worker_pool.unhold()
-        return [*taken, *map(Waiting, behind)]
-
-    def at_work(self) -> Sequence[Delivery]:
-        """See `PumpWork`."""
-        running = [one for slot in self.worker_pool.slots if slot.message is not None for one in slot.messages]
-        return [*running, *(settlement.delivery for settlement in self._done)]
-
-    def end_unhandled(self, delivery: Delivery, outcome: DeadLetter) -> None:
-        """Make a dead letter of a delivery that was not fetched, for sources without `Capabilities.dead_letter`."""
-        self.in_flight += 1
-        self.counters.fetched += 1
-        self._end_not_acked(delivery, self.plan.policy.outcome(delivery, outcome))
-
-    def ended(self, outcome: Outcome, count: int) -> None:
-        """See `streamfw.broker.PumpControl`."""
-        if isinstance(outcome, DeadLetter):
-            self.counters.dead += count
-        else:
-            self.counters.dropped += count
-
-    def claims_valid_for(self, seconds: float, check: Callable[[], None]) -> None:
-        """See `streamfw.broker.PumpControl`."""
-        self.worker_pool.claims_valid_until, self.worker_pool.check_claims = self.plan.clock() + seconds, check
-
-    def _purge(self, drop: Callable[[Delivery], bool]) -> None:
-        """Forget matching deliveries that wait in this process."""
-        held = self.worker_pool.shelf is not None
-        self.hold()
-        self.release(drop)
-        if held:
-            self.hold()

@@ -74,7 +74,7 @@ class SharedWorkerPool(BatchWorkerPool):
 
     async def _handle(self, slot: Slot, messages: list[Delivery]) -> None:
         began = self.clock()
-        if began > self.claims_valid_until and not self.is_still_ours(slot, messages):
+        if began > self.unchecked_until and not self.may_begin(slot, messages):
             return
         lanes = dict.fromkeys(message.lane for message in messages if message.lane is not None)
         slot.message, slot.started = MessageBatch(list(messages), []), began
@@ -142,7 +142,7 @@ class SharedWorkerPool(BatchWorkerPool):
             if failed:
                 return RELEASE
             slot.started = now = clock()
-            late = now - began >= self._within or now > self.claims_valid_until
+            late = now - began >= self._within or now > self.unchecked_until
             if late or self.shelf is not None or self.stopping or copy_context() != clean:
                 del messages[count:]
         self._resize(len(messages), began)

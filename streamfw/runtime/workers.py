@@ -38,6 +38,7 @@ from streamfw.outcome import ACK, RELEASE, Outcome
 from .context import apart, clean_context, one_turn
 from .lanes import Lanes
 from .plan import Plan
+from .postponed import Postponed
 from .slot import DRAIN, SLOT, Slot, Worker
 
 __all__ = ["PoolEvents", "Slot", "WorkerPool"]
@@ -81,7 +82,9 @@ class WorkerPool:
         self.leave_threads = self.stuck = self._told_stubborn = False
         self.isolated = False
         self.replaced = self.timeouts = 0
-        self.claims_valid_until = math.inf  # by the clock; before a later begin, `check_claims` is called
+        self.postponed = Postponed(plan, lanes)
+        self.unchecked_until = math.inf  # by the clock; before a later begin, a worker asks `may_begin`
+        self._claims_valid_until = math.inf
         self.check_claims: Callable[[], None] = lambda: None
         self.quiet: set[Signal] = set()  # waiters until nothing runs
         self._end_not_acked, self._forget, self._worker_idle = events.not_acked, events.forget, events.idle_worker
@@ -148,8 +151,8 @@ class WorkerPool:
                     table[lane] = None
                 while True:  # once; with lanes, again for each message parked behind this one
                     stays, following = False, None
-                    # The process was suspended, or its event loop blocked, so our timers are late.
-                    if now > self.claims_valid_until and not self.is_still_ours(slot, [message]):
+                    # Some deliveries are postponed. Or the process was suspended, so our timers are late.
+                    if now > self.unchecked_until and not self.may_begin(slot, [message]):
                         break
                     if message.lost:
                         forget(message)
@@ -198,15 +201,32 @@ class WorkerPool:
         """Take the next message of a worker that is about to finish one. Only for subscribers without lanes."""
         if not self.ready or self.idle or self._spare or self.shelf is not None or self.ready[0].lost:
             return None
+        if self.postponed:
+            return None
         slot.holds = [self.ready.popleft()]
         return slot.holds[0]
 
-    def is_still_ours(self, slot: Slot, messages: list[Delivery]) -> bool:
-        """Let the source check its claims, including those of `messages`, which this worker is about to begin. Return
-        False if the source took them back."""
-        slot.holds = messages
-        self.check_claims()
-        slot.holds = []
+    def check_claims_after(self, time: float, check: Callable[[], None]) -> None:
+        """See `PumpControl.claims_valid_for`."""
+        self._claims_valid_until, self.check_claims = time, check
+        self.unchecked_until = -math.inf if self.postponed else time
+
+    def postpone(self, delivery: Delivery, seconds: float) -> None:
+        """See `PumpControl.postpone`."""
+        self.postponed.add(delivery, seconds)
+        self.unchecked_until = -math.inf
+
+    def may_begin(self, slot: Slot, messages: list[Delivery]) -> bool:
+        """Let the source check its claims, including those of `messages`, which this worker is about to begin. Remove
+        the messages that the source takes back, and the postponed ones. Return whether any are left."""
+        if self.clock() > self._claims_valid_until:
+            slot.holds = messages
+            self.check_claims()
+            slot.holds = []
+        if not self.postponed:
+            self.unchecked_until = self._claims_valid_until
+        elif freed := self.postponed.put_off(messages):
+            self.front(freed)
         return bool(messages)
 
     async def _pass(self, slot: Slot, following: Delivery | None) -> Delivery | None:
@@ -341,6 +361,22 @@ class WorkerPool:
         self.lanes.reopen(begun)
         return begun
 
+    def take_last_lanes(self, count: int) -> list[Delivery]:
+        """Remove and return the last `count` ready messages, in order and with all others of their lanes. Lanes with
+        a running or waiting message stay."""
+        ready = list(self.ready)
+        last = ready[-count:]
+        lanes = {one.lane for one in last if one.lane is not None and one.lane not in self.lanes.table}
+        without_lane = {id(one) for one in last if one.lane is None}
+        taken: list[Delivery] = []
+        self.ready.clear()
+        for one in ready:
+            if one.lane in lanes or id(one) in without_lane:
+                taken.append(one)
+            else:
+                self.ready.append(one)
+        return taken
+
     def unhold(self, drop: Callable[[Delivery], bool] | None = None) -> list[Delivery]:
         """Continue with the messages on the shelf. Return those that match `drop`."""
         # Messages that were parked meanwhile go before those of their lane on the shelf.
@@ -422,12 +458,12 @@ class WorkerPool:
     # -- the end
 
     def abandon(self) -> None:
-        """Begin nothing more. The source releases what has not begun when it closes."""
+        """Begin nothing more. The source releases what has not begun when it closes. Retries keep their pauses, so
+        that the source can store them."""
         self.stopping = True
         self.shelf = None
         self.ready.clear()
         self.lanes.take_parked()
-        self.lanes.cancel(lambda delivery: True)
         self._take_begun()
 
     async def end(self, deadline: float) -> None:

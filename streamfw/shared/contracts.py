@@ -11,7 +11,6 @@ import msgspec
 
 from streamfw.broker import Position, Subscription
 from streamfw.brokerkit.leases.rows import Claim, LeasedDelivery
-from streamfw.brokerkit.leases.suspects import Solo
 from streamfw.contract import Contract
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.message import ORIGIN_OFFSET, ORIGIN_PARTITION
@@ -176,9 +175,7 @@ class Logs(Contract):
 
 
 class JournalStore(Contract):
-    """For a connection that stores journals. `solo` isolates the suspects of all sources that use it."""
-
-    solo: Solo
+    """For a connection that stores journals."""
 
     @abstractmethod
     async def open_journal(self, identity: str, group: str, create: bool = True) -> Journal:

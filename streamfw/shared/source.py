@@ -17,8 +17,7 @@ from functools import cached_property, partial
 from typing import Final, cast
 
 from streamfw.broker import Connection, Delivery, Health, Position, PumpControl, Settlement, Source, Subscription
-from streamfw.brokerkit.leases.suspects import Isolation, Solo, deliverable, is_condemned, names
-from streamfw.brokerkit.pump_work import PumpWork
+from streamfw.brokerkit.leases.suspects import Isolation, deliverable, is_condemned, names
 from streamfw.brokerkit.signal import Signal
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import LeaseLost, SettleError, Unsupported
@@ -50,7 +49,7 @@ class SharedSources(Logs, Connection):
         shared = cast(Shared, subscription.source)
         store = shared.journals(self)
         reader = await Reader.open(await self.open_log(shared.log, subscription), store, subscription.group)
-        return SharedSource(self, reader, subscription, shared.lease, store.solo)
+        return SharedSource(self, reader, subscription, shared.lease)
 
     async def close_shared(self) -> None:
         """Close all of them."""
@@ -60,16 +59,14 @@ class SharedSources(Logs, Connection):
 class SharedSource(Source):
     """See `Source`."""
 
-    def __init__(
-        self, host: SharedSources, reader: Reader, subscription: Subscription, lease: float, solo: Solo
-    ) -> None:
-        self._host, self.reader, self.subscription, self._lease, self._solo = host, reader, subscription, lease, solo
+    def __init__(self, host: SharedSources, reader: Reader, subscription: Subscription, lease: float) -> None:
+        self._host, self.reader, self.subscription, self._lease = host, reader, subscription, lease
         self.name = subscription.name
         self._loop = asyncio.get_running_loop()
         self._changed = Signal()
         self._leases = Leases(reader, subscription, lease, self.wake)
         self._out = self._leases.out
-        self._isolation = Isolation(solo, self, subscription, self._out, self._leases, self._wait)
+        self._isolation = Isolation(self, subscription, self._out, self._leases, self._wait)
         self._hands = subscription.workers * (subscription.batch or 1)
         self._run = max(RUN, subscription.batch or 0) if subscription.ordered_by else 0
         self._burying = Trouble(log, f"{subscription!r}: publishing a dead letter")
@@ -80,22 +77,17 @@ class SharedSource(Source):
         reader.replica.on_change.append(self._follow_later)
         self._cautious = self._stopped = self._closed = self._repeating = False
         host.shared_sources.append(self)
-        solo.sources.append(self)
-        if isinstance(subscription.pump, PumpWork):
-            subscription.pump.on_crowded = lambda: self._put_back_later(everything=True)
+        subscription.pump.on_crowded = lambda: self._put_back_later(everything=True)
 
     @property
     def pump(self) -> PumpControl:
-        """See `Neighbour.pump`."""
+        """The pump that handles the messages."""
         return self.subscription.pump
 
     def wake(self, after: float = 0.0, rescan: bool = False) -> None:
         """See `Neighbour.wake`."""
         self._isolation.settled()
         self._changed.set()
-
-    async def commit_finished(self) -> None:
-        """See `Neighbour.commit_finished`. Settlements are durable at once."""
 
     async def _wait(self, until: float) -> None:
         await self._changed.wait_for(until - self._loop.time())
@@ -250,7 +242,7 @@ class SharedSource(Source):
         if self._put_back_soon is not None:
             self._put_back_soon.cancel()
         pump, retries, self._retries, self._put_back_soon = self.pump, self._retries, set(), None
-        if not retries or not isinstance(pump, PumpWork):
+        if not retries:
             return
         behind = []
         for waiting in pump.take_waiting(lambda one: cast(SharedDelivery, one).id in retries):
@@ -290,7 +282,6 @@ class SharedSource(Source):
         await self.stop()
         self._isolation.close()
         self._host.shared_sources.remove(self)
-        self._solo.sources.remove(self)
         self._release(list(self._out.rows.values()))
         await self._leases.renewer.close()
         await self.reader.close()

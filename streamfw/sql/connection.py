@@ -12,10 +12,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from streamfw.administration import Administration, DeadLetters, QueueStatus
-from streamfw.broker import REPLY_PREFIX, Connection, Health, Source, Subscription
+from streamfw.broker import Connection, Health, Source, Subscription
 from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.combining import Combined
-from streamfw.brokerkit.leases.suspects import Neighbour, Solo
+from streamfw.brokerkit.leases.suspects import Neighbour
 from streamfw.errors import (
     BrokerClosed,
     BrokerError,
@@ -27,7 +27,7 @@ from streamfw.errors import (
 )
 from streamfw.inbox.marks import Marks, MarkStore
 from streamfw.limit import Rates, RateStore
-from streamfw.message import REPLY_TO, Message, Outgoing
+from streamfw.message import Message, Outgoing
 from streamfw.outbox.relay_registry import RelayRegistry, RelayStore
 from streamfw.outbox.tracked_messages import TrackedMessages, TrackedStore
 from streamfw.store.transactions import Transactions
@@ -81,7 +81,7 @@ class SqlConnection(
     def __init__(self, database: Database, lease: float, poll: float, max_body: int) -> None:
         self.database, self._lease, self._poll = database, lease, poll
         self.standard = Queues(database.dialect, max_body, self.wake)
-        self.solo, self.closed = Solo(), False
+        self.closed = False
         self.sources: list[RowSource] = []
         self._readers: dict[Neighbour, StandardRows] = {}
         self._noting: asyncio.Task[None] | None = None
@@ -120,8 +120,6 @@ class SqlConnection(
         self.sources.append(source)
         if isinstance(rows, StandardRows):
             self._readers[source] = rows
-        if not subscription.name.startswith(REPLY_PREFIX):  # a message that is handled alone may wait for a reply
-            self.solo.sources.append(source)
         self._noting = self._noting or asyncio.create_task(self._note_readers(), name="streamfw readers")
         await source.begin()
         return source
@@ -164,7 +162,6 @@ class SqlConnection(
     def forget(self, source: Neighbour) -> None:
         """See `Home.forget`."""
         self.sources = [one for one in self.sources if one is not source]
-        self.solo.sources = [one for one in self.solo.sources if one is not source]
         self._readers.pop(source, None)
 
     # ------------------------------------------------------------- publishing
@@ -172,8 +169,6 @@ class SqlConnection(
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `Connection.publish`. An accepted message is committed. Concurrent calls share a transaction."""
         self.check_open()
-        if self.solo.alone is not None and any(REPLY_TO in message.headers for message in messages):
-            self.solo.alone.needs_others.set()
         return await self._publish(messages)
 
     async def _stored(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:

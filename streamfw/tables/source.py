@@ -16,7 +16,6 @@ from streamfw.brokerkit.leases.outcomes import Outcomes
 from streamfw.brokerkit.leases.rows import Claim, OpenRows, RowId
 from streamfw.brokerkit.leases.source import Home, TableSource
 from streamfw.brokerkit.leases.table import BACK, DEFER, Ending, ending
-from streamfw.brokerkit.pump_work import PumpWork
 from streamfw.errors import BrokerRefused, SettleError
 from streamfw.outcome import ACK, RELEASE
 
@@ -115,7 +114,7 @@ class RowSource(TableSource[TableRow]):
         self._claimer = _RowClaims(rows, self.retries, self.out, self._outcomes, subscription, lease, max_body)
         self._retried: set[RowId] = set()
         self._put_back: list[Ending[TableRow]] = []
-        if isinstance(self.pump, PumpWork) and table.form != "rowlock":
+        if table.form != "rowlock":
             self.pump.on_crowded = self._crowded
 
     def _crowded(self) -> None:
@@ -125,7 +124,7 @@ class RowSource(TableSource[TableRow]):
         """Take waiting retries from the pump. They are stored before the next claim."""
         if self.isolation.waiting:  # these may be later rows of the same keys
             return
-        for delivery, seconds, _ in self.pump.take_waiting(lambda _: True) if isinstance(self.pump, PumpWork) else ():
+        for delivery, seconds, _ in self.pump.take_waiting(lambda _: True):
             self.put_back(cast(TableRow, delivery), seconds)
 
     def put_back(self, row: TableRow, seconds: float) -> None:

@@ -26,7 +26,6 @@ from streamfw.broker import (
     Subscription,
     UnitOfWork,
 )
-from streamfw.brokerkit.leases.suspects import Solo
 from streamfw.errors import LeaseLost, PublishError, Rejected, SettleError, Unsupported
 from streamfw.memory.broker import MemoryBroker, MemoryConnection
 from streamfw.memory.store import Queue, Store, Stored
@@ -155,7 +154,6 @@ class StandInConnection(MemoryConnection, SharedSources, JournalStore):
     def __init__(self, broker: StandIn, store: Store) -> None:
         super().__init__(broker, store)
         self._stand_in = broker
-        self.solo = Solo()
 
     def _refuse(self, message: Outgoing) -> PublishError | None:
         if (table := self._stand_in.routes.table_of(message.name)) is not None and table.payload is None:

@@ -20,10 +20,10 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
-from typing import Final, Protocol, runtime_checkable
+from collections.abc import Callable
+from typing import Final
 
-from streamfw.broker import Delivery, Subscription
+from streamfw.broker import PumpControl, Subscription
 from streamfw.brokerkit.cancellation import ended
 from streamfw.outcome import DeadLetter
 
@@ -39,15 +39,6 @@ LOOK: Final = 0.05  # seconds between two looks at a condition that has no signa
 CLEARING: Final = 30.0  # seconds that a suspect waits for running handlers
 APART: Final = 300.0  # seconds that other messages wait for a suspect
 BURIAL: Final = 5.0  # seconds that they wait for its dead letter
-
-
-@runtime_checkable
-class _Runtime(Protocol):
-    """The pump of an app, beyond `PumpControl`."""
-
-    def at_work(self) -> Sequence[Delivery]: ...
-
-    def end_unhandled(self, delivery: Delivery, outcome: DeadLetter) -> None: ...
 
 
 class Stage:
@@ -134,12 +125,12 @@ class Recovery:
             if await self.pause():
                 return []
             # Messages that wait for a retry or a limit leave their workers idle.
-            idle = self.capacity - (len(pump.at_work()) if isinstance(pump, _Runtime) else 0)
+            idle = self.capacity - len(pump.at_work())
             if not (chosen := self._choose(queue, min(limit, idle))):
                 self._steps += idle > 0
                 return []
         first = chosen[0]
-        if self._is_condemned(first) and isinstance(pump, _Runtime):
+        if self._is_condemned(first):
             _remove(queue, [first])
             await self._bury(first, pump)
             return []
@@ -250,7 +241,7 @@ class Recovery:
         attempts = self._subscription.attempts
         return attempts is not None and delivery.attempt > attempts and _crashes(delivery) >= GUILTY
 
-    async def _bury(self, delivery: KafkaDelivery, pump: _Runtime) -> None:
+    async def _bury(self, delivery: KafkaDelivery, pump: PumpControl) -> None:
         """Make the dead letter, and commit that before another crash could repeat it."""
         outcome = DeadLetter(
             f"its process died while it was handled apart, and its {self._subscription.attempts} attempts are used up"

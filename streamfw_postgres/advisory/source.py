@@ -17,7 +17,6 @@ import asyncpg
 from streamfw.broker import Delivery, Subscription
 from streamfw.brokerkit.leases.rows import Claim, RowId
 from streamfw.brokerkit.leases.table import Table
-from streamfw.brokerkit.pump_work import PumpWork
 from streamfw.tables.retries import Retries
 from streamfw_postgres.consume.claiming import Claimer
 from streamfw_postgres.consume.deliveries import PostgresDelivery
@@ -59,7 +58,7 @@ class AdvisorySource(QueueSource):
         self._retried: set[RowId] = set()
         self._passed: set[str | None] = set()
         self._scan_at = 0.0
-        if self._ordered and isinstance(self.pump, PumpWork):
+        if self._ordered:
             self.pump.on_crowded = self._crowded
 
     def _new_table(self, lease: float) -> Table[PostgresDelivery]:
@@ -134,7 +133,7 @@ class AdvisorySource(QueueSource):
 
     def _make_room(self) -> None:
         """Let go of waiting retries. This process keeps their pauses, but another one may begin them earlier."""
-        for delivery, seconds, _ in self.pump.take_waiting(lambda _: True) if isinstance(self.pump, PumpWork) else ():
+        for delivery, seconds, _ in self.pump.take_waiting(lambda _: True):
             row = cast(PostgresDelivery, delivery)
             self._retries.pause(row, seconds)
             self._broken_lanes.add(row.lane)

@@ -13,10 +13,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import cast
 
-from streamfw.broker import Delivery, PumpControl
+from streamfw.broker import Delivery, PumpControl, Waiting
 from streamfw.brokerkit.leases.outcomes import Outcomes
 from streamfw.brokerkit.leases.table import BACK
-from streamfw.brokerkit.pump_work import PumpWork, Waiting
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .deliveries import PostgresDelivery
@@ -35,8 +34,7 @@ class PutBack:
 
     def take(self, pump: PumpControl, wanted: Callable[[Delivery], bool], unbegun: bool) -> None:
         """Take matching retries and the messages behind them. `unbegun`: also the others that have not begun."""
-        if isinstance(pump, PumpWork):
-            self._taken += pump.take_waiting(wanted)
+        self._taken += pump.take_waiting(wanted)
         if unbegun:
             self._taken += map(Waiting, pump.take_back(wanted))
 

@@ -21,7 +21,6 @@ from streamfw.brokerkit.leases.claims import Claimed
 from streamfw.brokerkit.leases.rows import RowId
 from streamfw.brokerkit.leases.source import CLOSING, TableSource
 from streamfw.brokerkit.leases.table import Table
-from streamfw.brokerkit.pump_work import PumpWork
 from streamfw.outcome import RELEASE
 from streamfw_postgres.history.tables import KEEP_SQL
 from streamfw_postgres.queue import Queue, history_of
@@ -86,8 +85,7 @@ class QueueSource(TableSource[PostgresDelivery]):
         self._shards = self._new_shards(consumer, lease) if ordered or permits is not None else None
         if self._shards is not None and isinstance(self._range_starts, KeyedStarts):
             self._claimer.keyed = KeyedClaims(self._claims, sql, self.out, self._range_starts, self._shards)
-            if isinstance(self.pump, PumpWork):
-                self.pump.on_crowded = self._shards.crowded
+            self.pump.on_crowded = self._shards.crowded
         self._put_back = PutBack(self._settles, sql.put_back, self._outcomes)
         self._depth = DepthGauge(upkeep)
         self._depth.consumer = consumer

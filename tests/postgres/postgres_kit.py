@@ -10,10 +10,11 @@ from typing import Any, cast
 import asyncpg
 
 from streamfw.broker import Delivery, Settlement, Subscription
-from streamfw.brokerkit.leases.suspects import Solo
+from streamfw.brokerkit.solo import Solo
 from streamfw.errors import PublishError, SettleError
 from streamfw.message import NO_HEADERS, Headers, Outgoing, new_message_id
 from streamfw.outcome import ACK, Outcome
+from streamfw.subscription import NoPump
 from streamfw_postgres import PostgresBroker
 from streamfw_postgres.connection import PostgresConnection
 from streamfw_postgres.consume.deliveries import PostgresDelivery
@@ -31,12 +32,18 @@ class Kit:
         self.broker = broker
         self.connection = connection
         self.sql = sql
+        self.solo = Solo()
 
     async def publish(self, name: str, *bodies: bytes, **options: Any) -> Sequence[PublishError | None]:
         return await self.connection.publish([outgoing(name, body, **options) for body in bodies])
 
     async def open(self, name: str, group: str = "g", **options: Any) -> QueueSource:
-        return cast(QueueSource, await self.connection.open(Subscription(name, group, **options)))
+        source = cast(QueueSource, await self.connection.open(Subscription(name, group, **options)))
+        source.pump.solo = self.solo  # as in an app
+        if isinstance(source.pump, RecordingPump):
+            source.pump.source = source
+            self.solo.join(source.pump)
+        return source
 
     async def rows(self, columns: str = "*") -> list[asyncpg.Record]:
         return await self.sql.fetch(f"select {columns} from streamfw.message order by id")
@@ -123,41 +130,42 @@ async def abandon(source: QueueSource) -> None:
     for role in (source._claims, source._settles, *(holder.role for holder in holders)):
         await role.close()
     source._connection.forget(source)
-    source._connection.solo = Solo()  # a new process knows nothing of the old one's suspects
+    source.isolation.close()  # a new process knows nothing of the old one's suspects
+    source.pump.solo.quit(source.pump)
     source._closed = True
 
 
-class RecordingPump:
+class RecordingPump(NoPump):
     """A pump that says what was asked of it; `busy` makes it never quiet."""
 
     def __init__(self, busy: bool = False) -> None:
+        super().__init__()
         self.calls: list[str] = []
         self.busy = busy
         self.counted: Counter[str] = Counter()
-        self._held = False
+        self.aside = False
 
-    def held(self) -> bool:
-        return self._held
+    def stand_aside(self) -> None:
+        self.aside = True
+
+    def come_back(self) -> None:
+        self.aside = False
+
+    async def commit_finished(self) -> None:
+        await self.source.commit_finished()
 
     def hold(self) -> None:
-        self._held = True
         self.calls.append("hold")
 
     async def quiesce(self, seconds: float, finish: Callable[[Delivery], bool] | None = None) -> bool:
         return not self.busy
 
     def release(self, drop: Callable[[Delivery], bool] | None = None) -> Sequence[Delivery]:
-        self._held = False
         self.calls.append("release" if drop is None else "drop")
-        return ()
-
-    def take_back(self, wanted: Callable[[Delivery], bool]) -> Sequence[Delivery]:
         return ()
 
     def ended(self, outcome: Outcome, count: int) -> None:
         self.counted[type(outcome).__name__] += count
-
-    def claims_valid_for(self, seconds: float, look: Callable[[], None]) -> None: ...
 
 
 class Handing(RecordingPump):

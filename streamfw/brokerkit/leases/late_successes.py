@@ -18,7 +18,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Generic
 
 from streamfw.broker import PumpControl, Settlement
-from streamfw.brokerkit.pump_work import PumpWork
 
 from .rows import LeasedDelivery, LeaseTable, Row, RowId, Version
 
@@ -81,8 +80,7 @@ class LostAtWork:
         if not self._rows:
             return {}
         at_work = {id(settlement.delivery) for settlement in self.settling}
-        if isinstance(pump, PumpWork):
-            at_work.update(map(id, pump.at_work()))
+        at_work.update(map(id, pump.at_work()))
         for row in self._rows:
             if id(row) not in at_work:
                 self._free(row.priority, row.id)

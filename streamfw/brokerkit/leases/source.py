@@ -21,7 +21,7 @@ from .late_successes import LostAtWork
 from .outcomes import Outcomes
 from .renewal import Renewer
 from .rows import OpenRows, Row, RowId
-from .suspects import Isolation, Neighbour, Solo
+from .suspects import Isolation, Neighbour
 from .table import Table
 
 __all__ = ["CLOSING", "Home", "TableSource"]
@@ -33,7 +33,6 @@ CLOSING = 4.0
 class Home(Protocol):
     """The parts of a connection that these sources use."""
 
-    solo: Solo
     closed: bool
 
     def available(self, queue: str) -> None:
@@ -63,7 +62,7 @@ class TableSource(Source, Generic[Row]):
         self._lost_at_work = LostAtWork(self._free)
         self._broken_lanes: set[Hashable] = set()  # that have lost or returned rows since the last claim
         self._late_at = self._look_at = self._claimed_at = 0.0
-        self.isolation = Isolation(home.solo, self, subscription, self.out, table, self._idle)
+        self.isolation = Isolation(self, subscription, self.out, table, self._idle)
         self._stopped = self._closed = False
 
     @property
@@ -195,9 +194,6 @@ class TableSource(Source, Generic[Row]):
         await self._claimer.give_back(suspects)
         return ()
 
-    async def commit_finished(self) -> None:
-        """Make all settlements durable. Here they already are."""
-
     async def _idle(self, until: float) -> None:
         timer = asyncio.get_running_loop().call_at(until, self._signal.set)
         try:
@@ -234,8 +230,6 @@ class TableSource(Source, Generic[Row]):
         dropped = cast("Sequence[Row]", self.pump.release(drop=_is_lost))
         self._lost_at_work.add(deliveries)
         self._dropped(dropped)
-        if self._home.solo.holds(self.pump):
-            self.pump.hold()  # another source has isolated a suspect
 
     def _dropped(self, deliveries: Sequence[Row]) -> None:
         """Note rows that were lost before their handlers began."""

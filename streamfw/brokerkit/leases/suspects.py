@@ -22,7 +22,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Generic, Protocol
 
-from streamfw.broker import PumpControl, Subscription
+from streamfw.broker import Subscription
+from streamfw.brokerkit.solo import Solo
 from streamfw.errors import BrokerError
 from streamfw.util.printable import one_line
 
@@ -70,55 +71,14 @@ def mark(recovered: int, level: int) -> int:
 
 
 class Neighbour(Protocol):
-    """A source, as the other sources of its connection see it."""
+    """A source, as its connection and its `Isolation` see it."""
 
     @property
     def name(self) -> str:
         """The queue."""
 
-    @property
-    def pump(self) -> PumpControl:
-        """The pump that handles its messages."""
-
     def wake(self, after: float = 0.0, rescan: bool = False) -> None:
         """Look for rows."""
-
-    async def commit_finished(self) -> None:
-        """Make all settlements durable."""
-
-
-class Solo:
-    """Lets the handlers of one source run alone in this process."""
-
-    def __init__(self) -> None:
-        self._lock = asyncio.Lock()
-        self._held: list[PumpControl] = []
-        self.sources: list[Neighbour] = []
-        self.alone: IsolatedSuspects | None = None
-        """What is out alone now."""
-
-    async def enter(self, source: Neighbour, patience: float) -> bool:
-        """Stop all other sources' handlers. Return False if some have not finished after `patience` seconds."""
-        await self._lock.acquire()
-        try:
-            self._held = [s.pump for s in self.sources if s is not source]
-            for pump in self._held:
-                pump.hold()
-            return all(await asyncio.gather(*(pump.quiesce(patience) for pump in self._held)))
-        except BaseException:
-            self.leave()
-            raise
-
-    def holds(self, pump: PumpControl) -> bool:
-        """Return whether this pump is stopped for a suspect of another source."""
-        return any(held is pump for held in self._held)
-
-    def leave(self) -> None:
-        """Let all handlers run again."""
-        for pump in self._held:
-            pump.release()
-        self._held = []
-        self._lock.release()
 
 
 class IsolatedSuspects:
@@ -140,7 +100,6 @@ class IsolatedSuspects:
         if not self.over.is_set():
             self.over.set()
             self.needs_others.set()
-            self._solo.alone = None
             self._solo.leave()
 
 
@@ -159,14 +118,13 @@ class Isolation(Generic[Row]):
 
     def __init__(
         self,
-        solo: Solo,
         source: Neighbour,
         subscription: Subscription,
         out: OpenRows[Row],
         table: HeldLeases[Row],
         wait: Callable[[float], Awaitable[None]],
     ) -> None:
-        self._solo, self._source, self._subscription, self._out = solo, source, subscription, out
+        self._source, self._subscription, self._out = source, subscription, out
         self._table, self._wait = table, wait
         self.waiting: list[Row] = []
         self.recovered = 0
@@ -174,6 +132,10 @@ class Isolation(Generic[Row]):
         self.watch: asyncio.Task[None] | None = None
         self.entering: asyncio.Task[bool] | None = None
         self._stopped = False
+
+    @property
+    def _solo(self) -> Solo:
+        return self._subscription.pump.solo
 
     async def deliver(self) -> Sequence[Row]:
         """Return the waiting suspects when no other handler runs, or after `PATIENCE`. If the source was stopped or has
@@ -213,14 +175,11 @@ class Isolation(Generic[Row]):
         and nothing is held."""
         if self._stopped:
             return None
-        self.entering = asyncio.create_task(self._solo.enter(self._source, max(0.0, patience)))
+        self.entering = asyncio.create_task(self._solo.enter(self._subscription.pump, max(0.0, patience)))
         await asyncio.wait({self.entering})
         if self.entering.cancelled():
             return None
-        quiet = self.entering.result()
-        for neighbour in self._solo.sources:  # so that a crash repeats nothing that is finished
-            await neighbour.commit_finished()
-        return quiet
+        return self.entering.result()
 
     async def _survive(self, delivery: Row, current: IsolatedSuspects, marked: bool) -> None:
         """Let other handlers run again if a suspect waits for a reply, or has survived for `PATIENCE`. A suspect that

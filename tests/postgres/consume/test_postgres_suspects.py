@@ -7,9 +7,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from streamfw.broker import REPLY_PREFIX
 from streamfw.brokerkit.leases import suspects
-from streamfw.message import ERROR_TYPE, REPLY_TO, Headers
+from streamfw.message import ERROR_TYPE
 from streamfw.outcome import ACK, RELEASE, Retry
 from streamfw_postgres.consume.queue_source import QueueSource
 from tests.helpers import eventually
@@ -84,17 +83,17 @@ async def test_a_suspect_waits_for_the_others_and_is_alone(on: Kit) -> None:
     assert bodies(first) == [b"fine"]
     waiting = asyncio.create_task(fetch(source))
     await eventually(lambda: source.isolation.waiting)
-    assert not waiting.done() and not other.held()
+    assert not waiting.done() and not other.aside
     await ack(source, first)
     alone = await asyncio.wait_for(waiting, 5)
     assert bodies(alone) == [b"suspect"]
-    assert other.held() and not own.held()
+    assert other.aside and not own.aside
     assert (await on.rows("recovered"))[0][0] == suspects.ALONE + 2
     after = asyncio.create_task(fetch(source))
     await asyncio.sleep(0)
     assert not after.done()
     await ack(source, alone)
-    assert not other.held()
+    assert not other.aside
     assert bodies(await asyncio.wait_for(after, 5)) == [b"after"]
     await neighbour.close()
 
@@ -124,17 +123,16 @@ async def test_after_a_crash_only_what_is_begun_at_once_is_claimed(on: Kit) -> N
 
 
 async def test_a_suspect_may_wait_for_a_reply(on: Kit) -> None:
-    """Reply inboxes are never held, and a request lets the others go on."""
-    inbox, other = RecordingPump(), RecordingPump()
-    await on.open(f"{REPLY_PREFIX}me", pump=inbox)
+    """A request lets the others go on."""
+    other = RecordingPump()
     await on.open("other", pump=other)
     source = await on.open("q")
     await on.publish("q", b"asks")
     await _recovered(on, recovered=2)
     (delivery,) = await fetch(source)
-    assert other.held() and not inbox.held()
-    await on.publish("other", b"?", headers=Headers({REPLY_TO: f"{REPLY_PREFIX}me"}))
-    await eventually(lambda: not other.held())
+    assert other.aside
+    on.solo.note_request()
+    await eventually(lambda: not other.aside)
     assert (await on.rows("recovered"))[0][0] == suspects.SURVIVED + 2, "it is not alone any more"
     assert await ack(source, [delivery]) == ()
 
@@ -150,7 +148,7 @@ async def test_two_sources_take_turns(on: Kit) -> None:
     await ack(sources[first], fetching[first].result())
     second = 1 - first
     await ack(sources[second], await asyncio.wait_for(fetching[second], 5))
-    assert not any(source.pump.held() for source in sources)  # type: ignore[attr-defined]
+    assert not any(source.pump.aside for source in sources)  # type: ignore[attr-defined]
 
 
 async def test_stop_while_it_waits_for_its_turn_gives_it_back(on: Kit) -> None:
@@ -175,12 +173,11 @@ async def test_a_suspect_that_lives_long_enough_lets_the_others_go_on(on: Kit, m
     await on.sql.execute("update streamfw.message set recovered = 2, attempt = 3 where body = 'long'")
     (long,) = await fetch(source)
     assert bodies(await asyncio.wait_for(fetch(source), 5)) == [b"next"]
-    assert not other.held()
+    assert not other.aside
     assert (await on.rows("recovered"))[0][0] == suspects.SURVIVED + 2
     # The process dies now: it was not alone, so it is not put aside, and next time it is alone to its end.
     await abandon(source)
     await on.expire()
-    other.release()
     await on.open("other", pump=other)
     source = await on.open("q", attempts=3, dead_letter="d")
     (long,) = await fetch(source, 1)
@@ -188,10 +185,10 @@ async def test_a_suspect_that_lives_long_enough_lets_the_others_go_on(on: Kit, m
     assert source.isolation.watch is not None
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(asyncio.shield(source.isolation.watch), 0.5)
-    assert source.isolation.current is not None and not source.isolation.current.over.is_set() and other.held()
+    assert source.isolation.current is not None and not source.isolation.current.over.is_set() and other.aside
     assert (await on.rows("recovered"))[0][0] == suspects.ALONE + 3
     await ack(source, [long])
-    assert not other.held()
+    assert not other.aside
 
 
 async def test_where_the_others_do_not_come_to_rest_it_is_not_marked_as_alone(

@@ -293,12 +293,12 @@ async def test_a_suspect_is_alone_and_what_was_finished_is_durable_by_then(on: K
     await ack(source, first)
     alone = await asyncio.wait_for(waiting, 5)
     assert bodies(alone) == [b"suspect"]
-    assert other.held()
+    assert other.aside
     rows = {bytes(r["body"]): r for r in await on.rows()}
     assert set(rows) == {b"queued", b"suspect", b"after"}, "what is finished, here or there, cannot die with it"
     assert rows[b"suspect"]["recovered"] == suspects.ALONE + 2
     await settle(source, (alone[0], ACK))
-    assert not other.held()
+    assert not other.aside
     assert bodies(await asyncio.wait_for(fetch(source), 5)) == [b"after"]
 
 
