@@ -13,7 +13,17 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from .errors import BrokerError, BrokerUnavailable, CodecUnavailable, MessageError, Rejected, Unavailable
+from .errors import (
+    Blocked,
+    BrokerError,
+    BrokerUnavailable,
+    CodecUnavailable,
+    MessageError,
+    OutcomeUnknown,
+    Rejected,
+    StreamError,
+    Unavailable,
+)
 from .message import Message
 from .util.printable import error_text
 
@@ -111,6 +121,9 @@ ACK: Final = Ack()
 RELEASE: Final = Release()
 SETTLED: Final = _Settled()
 
+_BROKER_TROUBLE: Final = (Blocked, Unavailable, OutcomeUnknown)
+_MOST_HELD_UP: Final = 10_000  # messages whose pauses are remembered
+
 ErrorRule: TypeAlias = "type[Outcome] | Outcome | Callable[[BaseException], Outcome]"
 
 
@@ -180,7 +193,7 @@ class Policy:
       outcome), the outcome, and whether a rule decided.
     """
 
-    __slots__ = ("_backoff", "_dead_letter", "_rules", "_told", "attempts")
+    __slots__ = ("_backoff", "_dead_letter", "_held_up", "_rules", "_told", "attempts")
 
     def __init__(
         self,
@@ -195,6 +208,7 @@ class Policy:
         self._backoff = backoff or Backoff()
         self._rules = tuple((on_error or {}).items())
         self._dead_letter = dead_letter
+        self._held_up: dict[str, int] = {}  # how often the broker's trouble has failed a message, by its id
 
     def outcome(self, message: Message, result: object) -> Outcome:
         """Return the outcome of `message`, whose handler returned or raised `result`."""
@@ -208,15 +222,27 @@ class Policy:
         outage = result.__cause__ if isinstance(result, Unavailable) else result
         if isinstance(outage, CodecUnavailable):  # no failure of the message, so no rule applies
             return NotBegun(BrokerUnavailable(f"the codec is unavailable: {error_text(outage)}"))
+        held_up = _is_broker_trouble(result)
         for kind, rule in self._rules:
-            if isinstance(result, kind):
+            # A rule for all exceptions means the handler's failures.
+            if isinstance(result, kind) and (not held_up or issubclass(kind, StreamError)):
                 try:
                     return self._limited(message, self._by_rule(rule, result), result, by_rule=True)
                 except Exception as broken:  # an error in the user's rule is a failure of this message
                     return self._limited(message, Retry(), broken)
+        if held_up:
+            return self._limited(message, self._uncounted_retry(message), result)
         if isinstance(result, MessageError) or (isinstance(result, Rejected) and result.was_returned):
             return self._limited(message, dead_letter(result), result)
         return self._limited(message, Retry(), result)
+
+    def _uncounted_retry(self, message: Message) -> Retry:
+        """Return a retry whose pauses grow although it uses no attempt, because each one runs the handler again."""
+        count = self._held_up.pop(message.message_id, 0)
+        self._held_up[message.message_id] = count + 1
+        if len(self._held_up) > _MOST_HELD_UP:
+            del self._held_up[next(iter(self._held_up))]
+        return Retry(self._backoff.pause(message.attempt + count), counted=False)
 
     @staticmethod
     def _by_rule(rule: ErrorRule, error: BaseException) -> Outcome:
@@ -249,6 +275,13 @@ class Policy:
         if isinstance(outcome, DeadLetter) and not self._dead_letter:
             return Drop()
         return outcome
+
+
+def _is_broker_trouble(error: BaseException) -> bool:
+    """Return whether a handler failed only because a broker was full or away when the handler published."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(_is_broker_trouble, error.exceptions))
+    return isinstance(error, _BROKER_TROUBLE)
 
 
 def dead_letter(error: BaseException) -> DeadLetter:
