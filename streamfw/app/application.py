@@ -5,7 +5,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
+import threading
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -501,6 +503,12 @@ class App:
         from .process import run
 
         self._not_in_a_child()
+        if asyncio._get_running_loop() is not None or threading.current_thread() is not threading.main_thread():
+            raise RuntimeError(
+                "app.run() starts its own event loop and takes the signals: call it in the main thread, outside of "
+                "`async def` and without `await`. Elsewhere write `async with app.running(): await "
+                "asyncio.Event().wait()`"
+            )
         code = run(self, wait)
         if code:
             sys.exit(code)

@@ -11,17 +11,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import signal
 import socket
 import sys
+import threading
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
-from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from streamfw.errors import BrokerError, ConfigError, StreamError
+from streamfw.runtime.offload.dispatch import end_the_process
+
+from .deadline import Deadline
+from .signals import Signals
 
 if TYPE_CHECKING:
     from streamfw.app import App
@@ -37,7 +40,7 @@ class Tie(Protocol):
     manager may signal all processes of a service at once, and only the supervisor ends this one harder."""
 
     def attach(self, loop: asyncio.AbstractEventLoop, stop: Callable[[str], None]) -> None:
-        """The event loop runs. Call `stop` in it, with the reason, to request a drain."""
+        """The event loop runs. Call `stop` in any thread, with the reason, to request a drain."""
 
     def started(self) -> None:
         """The app runs."""
@@ -59,7 +62,14 @@ def run(app: App, wait: float | None = None, tie: Tie | None = None, http: str |
         app.settings.wait = wait
     if http is not None:
         app.settings.http = http
-    return _run(_main(app, tie), uvloop=app.settings.uvloop)
+    deadline = Deadline(app.settings.drain_timeout)
+    try:
+        code = _run(_main(app, tie, deadline), uvloop=app.settings.uvloop)
+    finally:
+        deadline.returned()
+    if code == 0:
+        logger.info("drained")
+    return code
 
 
 def _run(main: Coroutine[Any, Any, int], uvloop: bool) -> int:
@@ -99,20 +109,6 @@ class Once:
         return name == self._name and time.monotonic() - self._at < SAME
 
 
-def _handle_signal(loop: asyncio.AbstractEventLoop, number: signal.Signals, handler: Callable[[], None]) -> None:
-    try:
-        loop.add_signal_handler(number, handler)
-    except NotImplementedError:  # Windows
-        signal.signal(number, lambda *_: loop.call_soon_threadsafe(handler) and None)
-
-
-def _reset_signal(loop: asyncio.AbstractEventLoop, number: signal.Signals) -> None:
-    try:
-        loop.remove_signal_handler(number)
-    except NotImplementedError:
-        signal.signal(number, signal.SIG_DFL)
-
-
 @asynccontextmanager
 async def _serving(app: App, tie: Tie | None) -> AsyncIterator[None]:
     """Serve health and metrics if the settings say so. A supervisor does it for its workers."""
@@ -126,45 +122,43 @@ async def _serving(app: App, tie: Tie | None) -> AsyncIterator[None]:
         yield
 
 
-async def _main(app: App, tie: Tie | None) -> int:
+async def _main(app: App, tie: Tie | None, deadline: Deadline) -> int:
     stopped = asyncio.Event()
-    loop = asyncio.get_running_loop()
+    loop = deadline.loop = asyncio.get_running_loop()
     main = asyncio.current_task()
     assert main is not None
     started = False
 
     first: Once = Once()
+    asked = threading.Lock()  # taken by the first request to stop
 
-    def stop(reason: str) -> None:
-        if stopped.is_set():
-            if tie is not None or first.repeats(reason):
-                return
-            logger.warning("%s again: ending at once", reason)
-            logging.shutdown()
-            os._exit(130)
-        logger.info("%s: draining%s", reason, "" if tie is not None else " (a second signal ends at once)")
+    def drain() -> None:
         stopped.set()
-        first.note(reason)
         if not started:  # still waiting for a server, so there is nothing to drain
             main.cancel()
 
-    def hang_up() -> None:
-        if not stopped.is_set():
-            stop("SIGHUP")
+    def stop(reason: str) -> None:
+        """Called in any thread."""
+        if asked.acquire(blocking=False):
+            first.note(reason)
+            deadline.begin()
+            logger.info("%s: draining%s", reason, "" if tie is not None else " (a second signal ends at once)")
+            loop.call_soon_threadsafe(drain)
+        elif tie is None and reason != "SIGHUP" and not first.repeats(reason):
+            logger.warning("%s again: ending at once", reason)
+            end_the_process(130)
 
-    handlers: dict[signal.Signals, Callable[[], None]] = {
-        number: partial(stop, number.name) for number in (signal.SIGINT, signal.SIGTERM)
-    }
+    numbers = [signal.SIGINT, signal.SIGTERM]
     hangup = getattr(signal, "SIGHUP", None)  # Windows has none
     if tie is None and hangup is not None and signal.getsignal(hangup) is not signal.SIG_IGN:
-        handlers[hangup] = hang_up
-    for number, handler in handlers.items():
-        _handle_signal(loop, number, handler)
+        numbers.append(hangup)
+    signals = Signals(numbers, stop)
     if tie is not None:
         tie.attach(loop, stop)
     try:
         async with _serving(app, tie), app.running(ends_process=True):
             started = True
+            signals.take_over()
             if tie is not None:
                 tie.started()
             await stopped.wait()
@@ -184,7 +178,6 @@ async def _main(app: App, tie: Tie | None) -> int:
     finally:
         if tie is not None:
             tie.ended()
-        for number in handlers:
-            _reset_signal(loop, number)
-    logger.info("drained")
+        signals.close()
+        deadline.app_ended()
     return 0

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from .pump import Pump
 
-__all__ = ["Watchdog"]
+__all__ = ["Watchdog", "stack_of"]
 
 logger = logging.getLogger("streamfw")
 MOST_FRAMES = 12  # innermost frames of a stack to log
@@ -90,10 +90,7 @@ class Watchdog:
     def _tell(self) -> str:
         """Report that the loop is blocked. Return the name of the cause."""
         self.blocks += 1
-        frames: dict[int, FrameType] = getattr(sys, "_current_frames")()  # noqa: B009 - for debuggers, and this is one
-        who = self._who()
-        frame = frames.get(self._ident)
-        where = "" if frame is None else "".join(_stack(frame).format()).rstrip()
+        where, who = stack_of(self._ident), self._who()
         logger.warning(
             "%s: blocks the event loop, for more than %g s now; nothing else runs meanwhile (a `def` handler would run "
             "in a thread). It is at:\n%s",
@@ -130,6 +127,12 @@ class Watchdog:
             for slot in list(pump.worker_pool.slots):
                 if slot.message is not None:
                     yield slot.task, f"{pump.plan.where}, message {slot.shown_ids(MOST_IDS)}"
+
+
+def stack_of(thread: int | None) -> str:
+    """Return where a thread is now, as in a traceback. Empty if it has ended."""
+    frames: dict[int | None, FrameType] = getattr(sys, "_current_frames")()  # noqa: B009 - for debuggers like this one
+    return "".join(_stack(frames[thread]).format()).rstrip() if thread in frames else ""
 
 
 def _stack(frame: FrameType) -> traceback.StackSummary:

@@ -24,13 +24,13 @@ import os
 import signal
 import socket
 import threading
-import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Literal
 
 import msgspec
 
+from streamfw.app.deadline import GRACE
 from streamfw.http.reports import Report, report_of
 
 if TYPE_CHECKING:
@@ -39,8 +39,6 @@ if TYPE_CHECKING:
 __all__ = ["GRACE", "FromWorker", "Lifeline", "ToWorker"]
 
 logger = logging.getLogger("streamfw")
-
-GRACE = 30.0  # seconds in addition to drain_timeout, for the last settlements and for closing the brokers
 
 
 class ToWorker(msgspec.Struct, omit_defaults=True):
@@ -108,15 +106,7 @@ class Lifeline:
         with self._lock:
             if self._loop is None:
                 os._exit(0)  # still importing, so there is nothing to drain
-            try:
-                self._loop.call_soon_threadsafe(self._stop, "the supervisor asks for it")
-            except RuntimeError:
-                return  # the loop has ended, and the process is about to
-        patience = self.drain_timeout + GRACE
-        time.sleep(patience)
-        logger.error("not drained %.0f s after it was asked for: a handler blocks; ending", patience)
-        logging.shutdown()
-        os._exit(1)
+            self._stop("the supervisor asks for it")
 
     def _answer(self, request: ToWorker) -> None:
         if self.app is None or self._loop is None:

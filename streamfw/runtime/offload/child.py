@@ -31,6 +31,7 @@ from streamfw.codec import decoded, undecoded
 from streamfw.observe.logs import configure_logging, logs_json
 from streamfw.outcome import Outcome
 from streamfw.util.django_setup import set_up_django
+from streamfw.util.forks import reset_in_forks
 
 from . import dispatch as blocking
 from .target import Target
@@ -81,6 +82,7 @@ def main(fd: int) -> None:
     os.set_inheritable(fd, False)
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, _nothing)  # not SIG_IGN, because programs that a handler starts would inherit it
+    reset_in_forks((signal.SIGINT, signal.SIGTERM))
     connection = socket.socket(fileno=fd)
     read = connection.makefile("rb").read
     setup: Setup = pickle.loads(_frame(read))

@@ -12,7 +12,7 @@ import os
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 
 from .target import Target
 
@@ -91,12 +91,15 @@ class Offload:
             self.processes.kill()
 
 
-def end_the_process() -> None:
+def end_the_process(code: int = 1) -> NoReturn:
     """End this process now, although threads run. Only standard output and the log are flushed."""
+    if (multiprocessing := sys.modules.get("multiprocessing")) is not None:
+        for child in multiprocessing.active_children():  # a forked one would keep the connections and their locks
+            child.kill()
     logging.shutdown()
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()
         except Exception:  # closed, or a pipe without a reader
             pass
-    os._exit(1)
+    os._exit(code)

@@ -1,0 +1,86 @@
+"""Receives signals in a thread, so that a blocked event loop does not hide them.
+
+Theory of operation
+    Python writes the number of each signal to one descriptor, also while the main thread is inside C code. An event
+    loop sets its own there. `Signals` puts a socket in its place and reads that in a thread. Other signals, and those
+    for which the application has set its own handler since, are passed on to the loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from streamfw.util.forks import reset_in_forks
+
+__all__ = ["Signals"]
+
+
+class Signals:
+    """Calls `arrived` with the name of each of these signals, in any thread, until `close`. Create it in the event loop
+    of the main thread."""
+
+    def __init__(self, numbers: Sequence[signal.Signals], arrived: Callable[[str], None]) -> None:
+        self._loop, self._numbers, self._arrived = asyncio.get_running_loop(), numbers, arrived
+        self._writer: socket.socket | None = None
+        self._of_loop = -1
+        try:
+            for number in numbers:
+                self._loop.add_signal_handler(number, arrived, number.name)
+        except NotImplementedError:  # Windows
+            for number in numbers:
+                signal.signal(number, self._through_loop)
+            return
+        reader, self._writer = socket.socketpair()
+        self._writer.setblocking(False)
+        self.take_over()
+        for number in numbers:
+            signal.signal(number, _yield_to_thread)
+            signal.siginterrupt(number, False)
+        reset_in_forks(numbers)
+        self._thread = threading.Thread(target=self._read, args=(reader,), name="streamfw-signals", daemon=True)
+        self._thread.start()
+
+    def take_over(self) -> None:
+        """Direct signals to the thread. Each ``loop.add_signal_handler`` of asyncio directs them back to the loop."""
+        if self._writer is not None:
+            before = signal.set_wakeup_fd(self._writer.fileno())
+            if before != self._writer.fileno():
+                self._of_loop = before
+
+    def close(self) -> None:
+        """Restore the default handlers."""
+        if self._writer is None:
+            for number in self._numbers:
+                signal.signal(number, signal.SIG_DFL)
+            return
+        reset_in_forks(())
+        signal.set_wakeup_fd(self._of_loop)
+        self._writer.shutdown(socket.SHUT_WR)  # a forked child may have it open too
+        self._thread.join()
+        self._writer.close()
+        for number in self._numbers:
+            self._loop.remove_signal_handler(number)
+
+    def _through_loop(self, number: int, frame: object) -> None:
+        self._loop.call_soon_threadsafe(self._arrived, signal.Signals(number).name)
+
+    def _read(self, reader: socket.socket) -> None:
+        with reader:
+            while data := reader.recv(1):
+                if signal.getsignal(data[0]) is _yield_to_thread:
+                    self._arrived(signal.Signals(data[0]).name)
+                else:
+                    with suppress(OSError):  # full, so the loop wakes anyway
+                        os.write(self._of_loop, data)
+
+
+def _yield_to_thread(number: int, frame: object) -> None:
+    """Let the thread run. C code such as a regular expression keeps the interpreter, but calls signal handlers."""
+    time.sleep(0.05)
