@@ -115,8 +115,8 @@ class Capabilities(ReleasedFlags, frozen=True, kw_only=True):
     - `delay`: the largest delay in seconds after the due time of ``publish(delay=)`` and `Retry`. Messages never come
       early. None: no delayed publishing.
     - `release`: takes back a single message without counting an attempt. Otherwise only `close` does.
-    - `release_keys`: an ordered source does that too, for all fetched messages of a key together. It keeps their order,
-      also against a fetch that is under way.
+    - `release_keys`: an ordered source does that too, for all fetched messages of a key together. The runtime also
+      releases what a fetch under way brings of these keys, and fetches again only when all that is settled.
     - `attempts`: ``durable`` counts survive the process, and a delivery counts if its process died. Then the source
       also ends messages that killed their process in each of the `Subscription.attempts`. It moves them to the dead
       letters without another delivery, and spares those that only happened to be in the process. ``process``: counts of

@@ -70,6 +70,9 @@ class PumpControl(Protocol):
     def at_work(self) -> Sequence[Delivery]:
         """Return the deliveries whose handlers run, or have ended without a call of `Source.settle` yet."""
 
+    def in_handler(self) -> bool:
+        """Return whether the calling code runs for one of this pump's handlers."""
+
     def crowded(self, why: str | None) -> None:
         """Report that waiting deliveries fill a limit of the source, which `why` names. Health then fails, and names
         the key that they wait for. None: there is room again."""
@@ -135,6 +138,7 @@ class Subscription:
     - `elsewhere`: it belongs to another broker, and its handlers only run in transactions of this one. Such a
       subscription is never opened. It counts for the checks of all subscriptions together.
     - `begins_apart`: the transactions of its handlers cannot be those of claims, because they are shared or an ORM's.
+    - `retries_hold_key`: with an order, the later messages of a key wait behind a retry.
     - `pump`: available when the source is opened.
     - `permits`: limits that hold over all processes of the group. The source divides them among the processes, or does
       nothing if only one process at a time gets messages. None: there are none.
@@ -155,6 +159,7 @@ class Subscription:
         "permits",
         "prefetch",
         "pump",
+        "retries_hold_key",
         "source",
         "timeout",
         "transactional",
@@ -181,6 +186,7 @@ class Subscription:
         permits: Permits | None = None,
         pump: PumpControl | None = None,
         begins_apart: bool = False,
+        retries_hold_key: bool = True,
     ) -> None:
         self.name = name
         self.group = group
@@ -195,6 +201,7 @@ class Subscription:
         self.timeout = timeout
         self.transactional = transactional
         self.begins_apart = begins_apart
+        self.retries_hold_key = retries_hold_key
         self.member = member
         self.elsewhere = elsewhere
         self.permits = permits
@@ -235,6 +242,9 @@ class NoPump:
 
     def at_work(self) -> Sequence[Delivery]:
         return ()
+
+    def in_handler(self) -> bool:
+        return False
 
     def crowded(self, why: str | None) -> None: ...
 

@@ -304,6 +304,7 @@ class Builder:
             transactional=d.transactional is True,
             begins_apart=d.transactional is True and bool(d.commit or self._transactions.orm_of(d)),
             member=self._member,
+            retries_hold_key=d.retries_hold_key,
             permits=limiter if limiter is not None and (limiter.total is not None or limiter.by_key) else None,
         )
 

@@ -20,6 +20,7 @@ from streamfw.outcome import DeadLetter, Outcome
 from .lanes import Lanes
 from .plan import Counters, Plan
 from .settler import Settler
+from .slot import SLOT
 from .workers import WorkerPool
 
 __all__ = ["Control"]
@@ -176,6 +177,9 @@ class Control(ABC):
     def postpone(self, delivery: Delivery, seconds: float) -> None:
         if seconds > 0:
             self.worker_pool.postpone(delivery, seconds)
+
+    def in_handler(self) -> bool:
+        return SLOT.get(None) in self.worker_pool.slots
 
     def at_work(self) -> Sequence[Delivery]:
         running = [one for slot in self.worker_pool.slots if slot.message is not None for one in slot.messages]

@@ -112,8 +112,8 @@ class Lanes:
             counts[key] += 1
             if id(delivery) not in self._passed:
                 counts[key] += len(self.table.get(delivery.lane) or ())
-        key, count = counts.most_common(1)[0]
-        return first[key], count
+        largest, count = counts.most_common(1)[0]
+        return first[largest], count
 
     def has_lane(self, delivery: Delivery) -> bool:
         """Return whether a delivery that has waited still has its lane. To be asked once."""

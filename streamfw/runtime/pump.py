@@ -14,7 +14,7 @@ import asyncio
 import logging
 import math
 import random
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Hashable, Sequence
 from typing import Any, Literal
 
 from streamfw.broker import Connection, Delivery, Health, Settlement
@@ -71,6 +71,8 @@ class Pump(Control):
         self._moved = (0, plan.clock())  # count of fetched messages, and the tick that first saw it
         caps = plan.capabilities
         self._gives_back = caps.release and (caps.release_keys or not plan.subscription.ordered_by)
+        self._released_lanes: set[Hashable] = set()  # since the last fetch began
+        self._releasing_lanes = False
         self._ticker: asyncio.TimerHandle | None = None
         self._soon: asyncio.TimerHandle | None = None
         self.lanes = Lanes(self._again, plan.clock)
@@ -295,6 +297,7 @@ class Pump(Control):
             if not wanted:
                 await self._free.wait()
                 continue
+            self._released_lanes.clear()
             try:
                 batch = await fetch(wanted, prefetch.bytes_left(self.in_flight))
             except BrokerError as error:
@@ -313,7 +316,11 @@ class Pump(Control):
             count = len(batch)
             self.in_flight += count
             counters.fetched += count
-            worker_pool.arrive(batch)
+            if self._released_lanes:  # these could overtake the released messages of their keys
+                self._give_back([one for one in batch if one.lane in self._released_lanes])
+                worker_pool.arrive([one for one in batch if one.lane not in self._released_lanes])
+            else:
+                worker_pool.arrive(batch)
             if count > plan_workers:
                 self._look_soon()
             else:
@@ -326,7 +333,7 @@ class Pump(Control):
 
     def _room(self) -> int:
         """Return how many messages to fetch now. 0: wait for more room."""
-        if self._aside:
+        if self._aside or self._releasing_lanes:
             return 0
         held = self.lanes.held
         room = 0 if held >= self.plan.held else self._room_beside(held)
@@ -375,15 +382,20 @@ class Pump(Control):
         if not self._gives_back or self._stopping or not (count := self.prefetch.surplus(len(ready))):
             return
         if self.plan.subscription.ordered_by:
-            surplus = self.worker_pool.take_last_lanes(count)
+            self._give_back(self.worker_pool.take_last_lanes(count))
         else:
-            surplus = [ready.pop() for _ in range(count)]
+            self._give_back([ready.pop() for _ in range(count)])
+
+    def _give_back(self, surplus: Sequence[Delivery]) -> None:
         self.counters.released += sum(not delivery.lost for delivery in surplus)
         for delivery in surplus:
             if delivery.lost:
                 self._forget(delivery)
-            else:
-                self._settle(delivery, RELEASE)
+                continue
+            self._settle(delivery, RELEASE)
+            if delivery.lane is not None:
+                self._released_lanes.add(delivery.lane)
+                self._releasing_lanes = True
 
     async def _reopen(self, error: BrokerError) -> None:
         """Reopen a broken source, with growing pauses."""
@@ -427,6 +439,8 @@ class Pump(Control):
         self.counters.acked += count - not_acked
         if count > not_acked and OPENING in self.troubles:
             self._trouble(OPENING, None)
+        if self._releasing_lanes:
+            self._releasing_lanes = self.settler.releasing
         self._subtract_in_flight(count)
 
     def _settle_errors(self, errors: Sequence[SettleError], acknowledgements: int) -> None:

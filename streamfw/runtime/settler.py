@@ -22,7 +22,7 @@ from streamfw.broker import Delivery, Settlement, Source
 from streamfw.brokerkit.backoff import backoff
 from streamfw.brokerkit.signal import Signal
 from streamfw.errors import BrokerError, PublishError, Rejected, SettleBlocked, SettleError
-from streamfw.outcome import ACK, Ack, DeadLetter
+from streamfw.outcome import ACK, RELEASE, Ack, DeadLetter
 from streamfw.util.printable import one_line
 
 from .reachability import Reachability
@@ -74,13 +74,18 @@ class Settler:
         self.not_acked = 0  # how many in `done` are not acknowledged by a handler
         self.give_up_at: float | None = None
         self._settling = False
-        self._blocked = 0  # settlements that wait for another attempt
+        self._blocked: list[Settlement] = []  # settlements that wait for another attempt
         self.rested: set[Signal] = set()  # waiters until everything is settled
 
     @property
     def busy(self) -> bool:
         """Whether a finished delivery is not settled yet."""
         return self._settling or bool(self._done or self._blocked) or len(self._burials) > len(self._refused)
+
+    @property
+    def releasing(self) -> bool:
+        """Whether a release waits for its settlement. Ask between two groups."""
+        return any(settlement.outcome is RELEASE for settlement in (*self._done, *self._blocked))
 
     def hurry(self) -> None:
         """End the pause of a small group, because a worker is idle. Settling makes room for more messages."""
@@ -148,13 +153,13 @@ class Settler:
         """Retry the blocked settlements after a pause. Return the rest of the group and its errors."""
         blocked = {id(error.delivery) for error in errors if isinstance(error, SettleBlocked)}
         later = [settlement for settlement in group if id(settlement.delivery) in blocked]
-        self._blocked += len(later)
+        self._blocked += later
         asyncio.get_running_loop().call_later(BLOCKED, self._take_up, later)
         rest = [settlement for settlement in group if id(settlement.delivery) not in blocked]
         return rest, [error for error in errors if not isinstance(error, SettleBlocked)]
 
     def _take_up(self, settlements: list[Settlement]) -> None:
-        self._blocked -= len(settlements)
+        del self._blocked[: len(settlements)]
         self._done += settlements
         self.not_acked += sum(settlement.outcome is not ACK for settlement in settlements)
         self._to_settle.set()

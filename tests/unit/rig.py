@@ -322,12 +322,10 @@ async def pumping(
     ordered: bool = False,
     start: bool = True,
     alone: bool = True,
-    gives_back: bool = False,
     **options: Any,
 ) -> AsyncIterator[Rig]:
     """A pump over `source` for the life of the context; drained at its end. Fails if tasks are left over, where it is
-    alone. With `gives_back`, the pump releases what slow handlers leave waiting. A pause of the process looks the
-    same, so a test that counts must not ask for it."""
+    alone."""
     before = asyncio.all_tasks()
     connection = FakeConnection(source)
     compiled = compile_call(handler, JsonCodec(), "handler('orders')", batch=batch is not None)
@@ -356,8 +354,6 @@ async def pumping(
     failures: list[BaseException] = []
     rig = Rig(Pump(plan, failures.append), source, connection)
     rig.failures = failures
-    if not gives_back:
-        rig.pump._give_surplus_back = lambda: None
     await rig.pump.open(connection)
     if start:
         rig.pump.start()

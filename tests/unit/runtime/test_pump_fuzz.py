@@ -186,7 +186,6 @@ class Trial:
         async with pumping(
             self.many if self.batch else self.one, source, policy=policy, batch=self.batch, ordered=self.ordered,
             workers=self.workers, timeout=0.03, in_transaction=self.in_transaction, alone=False, **options,
-            gives_back=True,
         ) as rig:  # fmt: skip
             trouble = asyncio.create_task(self.trouble(rig))
             if self.to_the_end:

@@ -478,7 +478,7 @@ async def test_slow_handlers_give_back_what_others_could_do(monkeypatch: pytest.
         await gate.wait()
 
     source = FakeSource(prepared(400))
-    async with pumping(handle, source, workers=2, gives_back=True) as rig:
+    async with pumping(handle, source, workers=2) as rig:
         await eventually(lambda: rig.pump.counters.fetched >= 100)
         await eventually(lambda: len(source.out) == 2, message="what two slow workers cannot begin is for others")
         assert rig.pump.counters.released >= 98
@@ -500,7 +500,7 @@ async def test_a_hot_key_does_not_make_the_prefetch_grow(monkeypatch: pytest.Mon
         await gate.wait()
 
     source = FakeSource(prepared(2000, lambda n: "hot"))
-    async with pumping(handle, source, workers=8, ordered=True, gives_back=True) as rig:
+    async with pumping(handle, source, workers=8, ordered=True) as rig:
         looks = 0
         adapt = rig.pump._adapt
 
