@@ -1,0 +1,181 @@
+"""The app of a member. Its handlers do what a message's `act` says, and write each step into the ledger."""
+
+import asyncio
+import os
+import signal
+from contextlib import closing
+from dataclasses import dataclass, field
+from typing import Annotated
+
+from streamfw import App, Attempt, Backoff, DeadLetter, Drop, PartialFailure, Publisher, Retry
+from streamfw.memory.broker import MemoryBroker
+from streamfw_sqlite import SqliteBroker
+from tests.combinations.ledger import MAIN, Item, Ledger
+
+from .forms import FORMS, LONG, SHORT, Site
+
+PAUSE = 1.0  # seconds of a pause that a test waits for; from this length on, RabbitMQ keeps it in the server
+BESIDE = "beside"  # a second broker of the app, and the name of its queue
+
+
+class Failure(Exception):
+    pass
+
+
+class Hopeless(Exception):
+    pass
+
+
+@dataclass
+class Plan:
+    """One member of a cell.
+
+    - `options`: those of `@subscriber`.
+    - `mortal`: its leases are short, because it will be killed. `static`: it replaces a killed Kafka member at once.
+    - `drain`: its drain timeout.
+    - `beside`: it has a second broker: "sqlite" with the same handler, or "full", which gets the handler's results.
+    """
+
+    form: str
+    site: Site
+    name: str = ""
+    options: dict = field(default_factory=dict)
+    groups: tuple[str, ...] = (MAIN,)
+    mortal: bool = False
+    static: bool = False
+    beside: str = ""
+    drain: float = 120
+
+
+class Service:
+    def __init__(self, plan, ledger):
+        self._plan, self._ledger = plan, ledger
+        form, site, lease = FORMS[plan.form], plan.site, SHORT if plan.mortal else LONG
+        brokers = form.brokers(site, lease, "static" if plan.static else None)
+        if plan.beside == "full":
+            brokers[BESIDE] = MemoryBroker("memory://", max_messages=1, publish_timeout=0.05)
+        elif plan.beside:
+            brokers[BESIDE] = broker_beside(site, lease)
+        self.app = App(name=site.name, brokers=brokers, watchdog=None, drain_timeout=plan.drain)
+        options = {"backoff": Backoff(first=0.05, max=0.2), **plan.options}
+        if plan.form == "rabbit_classic":  # its queue has the name of its group
+            options["dead_letter"] = f"{site.name}.dead"
+        if plan.beside == "full":
+            options["publishes"] = Publisher(BESIDE, broker=BESIDE)
+            self.app.subscriber(BESIDE, broker=BESIDE)(self._sink())
+        elif plan.beside and plan.groups:
+            self.app.subscriber(BESIDE, broker=BESIDE, attempts=options.get("attempts"))(self._handler(MAIN))
+        if options.get("transactional"):
+            self.app.subscriber(f"{site.name}.results", group=f"results_{site.name}")(self._sink())
+        for group in plan.groups:
+            source = form.source(site, group, lease)
+            handler = self._batch_handler(group) if "batch" in options else self._handler(group)
+            self.app.subscriber(source, group=f"{group}_{site.name}", **options)(handler)
+
+    def _note(self, kind, *items, **facts):
+        self._ledger.note(kind, *items, replica=self._plan.name, **facts)
+
+    def _handler(self, group):
+        async def handle(item: Item, attempt: Annotated[int, Attempt]) -> int:
+            await self._handle(item, attempt, group)
+            return item.number
+
+        return handle
+
+    def _batch_handler(self, group):
+        async def handle(items: list[Item]) -> None:
+            self._note("batch", *items)
+            failed = {}
+            for place, item in enumerate(items):
+                try:
+                    await self._handle(item, 0, group)
+                except Failure as error:
+                    failed[place] = error
+            if failed:
+                raise PartialFailure(failed)
+
+        return handle
+
+    def _sink(self):
+        async def sink(number: int) -> None:
+            if self._plan.beside == "full":
+                await self._gate()
+            self._note("result", count=number)
+
+        return sink
+
+    def _is_open(self):
+        return (self._plan.site.directory / "open").exists()
+
+    async def _gate(self):
+        while not self._is_open():  # noqa: ASYNC110, another process opens it
+            await asyncio.sleep(0.05)
+
+    async def _handle(self, item, attempt, group):
+        self._note("begin", item, group=group, count=attempt)
+        try:
+            if item.act:
+                await self._act(item, group)
+            self._note("handled", item, group=group)
+        finally:
+            self._note("end", item, group=group)
+
+    async def _act(self, item, group):
+        """`act` has a step for each delivery, and its last step repeats."""
+        steps = item.act.split()
+        deliveries = len(self._ledger.by_item("begin", group)[item])
+        match steps[min(deliveries, len(steps)) - 1] if group == MAIN else "pass":
+            case "hold":
+                await self._gate()
+            case "nap":
+                await asyncio.sleep(0.05)
+            case "linger":
+                await asyncio.sleep(1)
+            case "kill" | "ambush" as how if not self._is_open():
+                await asyncio.sleep(0.3 if how == "ambush" else 0)  # other handlers have begun by then, if they may
+                os.kill(os.getpid(), signal.SIGKILL)
+            case "emit" | "spoil" as how:
+                await self.app.publish(f"{self._plan.site.name}.results", item.number, key=item.key)
+                if how == "spoil":
+                    raise Failure("rolled back")
+            case "fail":
+                raise Failure("out of tea")
+            case "hopeless":
+                raise Hopeless("no such order")
+            case "pause":
+                raise Retry(after=PAUSE)
+            case "wait":
+                raise Retry(after=600)
+            case "uncounted":
+                raise Retry(after=0.05, counted=False)
+            case "drop":
+                raise Drop
+            case "reject":
+                raise DeadLetter("on purpose")
+
+    async def run(self, stop):
+        """Run until the event is set, and note each change of the health."""
+        async with self.app.running():
+            self._note("started")
+            known = None
+            while not stop.is_set():
+                health = self.app.health()
+                text = "; ".join(one.detail for one in health.subscribers.values() if not one.ok)
+                if (health.ok, text) != known:
+                    known = health.ok, text
+                    self._note("health", text=text, count=int(health.ok))
+                await asyncio.sleep(0.1)
+
+
+def broker_beside(site, lease=LONG):
+    return SqliteBroker(f"sqlite:///{site.directory}/beside.db", lease=lease, busy_timeout=120, synchronous="normal")
+
+
+async def serve(plan, stop):
+    with closing(Ledger(plan.site.directory / "ledger")) as ledger:
+        try:
+            await Service(plan, ledger).run(stop)
+        except Exception as error:
+            ledger.note("crashed", replica=plan.name, text=repr(error))
+            raise
+        ledger.note("stopped", replica=plan.name)

@@ -1,0 +1,35 @@
+"""No silent downgrade, and the suite's own completeness. These tests need no server."""
+
+import pytest
+
+from streamfw import Publisher
+from streamfw.observe.promises import EXCEPTIONS, PROMISES
+
+from . import test_crashes, test_order, test_outcomes, test_sharing, test_waiting  # noqa: F401, they fill SLICE
+from .cell import ALL, CELLS, SLICE, assert_refused, facts_of, plan_of, refusal
+from .forms import FORMS
+from .service import Service
+
+
+@pytest.mark.parametrize("name", ALL)
+def test_build_reports_all_mistakes_together(name):
+    app = Service(plan_of(name), None).app
+
+    @app.subscriber("sales", publishes=Publisher("receipts", broker="missing"))
+    async def unbound(number: int) -> int: ...
+
+    @app.subscriber("returns", wrokers=2)
+    async def misspelt(number: int) -> None: ...
+
+    assert_refused(app, "wrokers", "missing", *filter(None, [refusal(name, "order")]))
+
+
+def test_the_slice_has_every_form():
+    assert {name.partition("-")[0] for name in SLICE} == FORMS.keys()
+
+
+def test_every_exception_names_promises_and_has_a_cell():
+    facts = [facts_of(plan_of(name, attempts=3)) for name in CELLS]
+    for exception in EXCEPTIONS:
+        assert set(exception.promises) <= PROMISES.keys()
+        assert any(map(exception.applies, facts)), exception.reason

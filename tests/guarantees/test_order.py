@@ -1,0 +1,85 @@
+"""Promises about order, repeats and limits over the processes of a group."""
+
+from itertools import accumulate
+
+from streamfw import Limit
+
+from .cell import cells
+from .service import BESIDE
+
+
+@cells("rabbit_stream-key kafka_plain-key")
+async def test_order_holds_and_nothing_repeats_while_processes_come_and_go(cell):
+    items = []
+
+    async def wave():
+        for act in ("nap", "fail pass", ""):
+            items.extend(await cell.publish(*cell.items(6, act=act)))
+        await cell.until("the wave has begun", lambda: cell.begins(items[-18]))
+
+    first = await cell.start(workers=4)
+    await wave()
+    await cell.start(workers=4)
+    await wave()
+    await cell.stop(first)
+    await wave()
+    await cell.until_handled(items)
+    await cell.stop()
+    cell.assert_order(items)
+    if cell.keeps("no repeats"):
+        assert cell.handled() == dict.fromkeys(items, 1)
+
+
+@cells("postgres_wal-key")
+async def test_a_stop_repeats_nothing_behind_an_unfinished_message(cell):
+    member = await cell.start()
+    unfinished, *items = await cell.publish(cell.item("key", "wait"), *cell.items(9))
+    await cell.until_ended(unfinished)
+    await cell.until_handled(items)
+    await cell.stop(member)
+    await cell.start()
+    await cell.fence()
+    if not cell.keeps("no repeats"):
+        await cell.until_ended(items[0], times=2)
+    cell.judge("no repeats", set(cell.handled().values()) == {1}, cell.handled())
+
+
+@cells("postgres_own_advisory-key")
+async def test_later_messages_pass_a_retry_if_it_need_not_hold_its_key(cell):
+    if cell.refuses("passing a retry", retries_hold_key=False):
+        return
+    await cell.start(retries_hold_key=False)
+    _, *later = await cell.publish(cell.item("key", "wait"), *cell.items(3, "key"))
+    await cell.until_handled(later)
+    cell.assert_order(later)
+
+
+@cells("postgres_rowlock-none")
+async def test_a_limit_holds_over_all_processes(cell):
+    options = {"limit": Limit(2), "workers": 4}
+    if cell.refuses("limit", **options):
+        return
+    first = await cell.start(**options)
+    items = await cell.publish(*cell.items(20, act="nap"))
+    await cell.start(**options)
+    items += await cell.publish(*cell.items(20, act="nap"))
+    await cell.until_handled(items[:25])
+    await cell.stop(first)
+    await cell.until_handled(items)
+    steps = sorted(cell.ledger.of("begin") + cell.ledger.of("end"), key=lambda entry: entry.place)
+    assert max(accumulate(1 if entry.kind == "begin" else -1 for entry in steps)) <= 2
+
+
+@cells("memory-key")
+async def test_a_rate_outlasts_a_restart(cell):
+    store = BESIDE if cell.form.startswith(("kafka", "rabbit")) else None
+    options = {"limit": Limit(3, per=3600, store=store), "beside": "sqlite"}
+    if cell.refuses("limit", **options):
+        return
+    member = await cell.start(**options)
+    await cell.publish(*cell.items(8))
+    await cell.until("the rate is used up", lambda: len(cell.handled()) >= 3)
+    await cell.stop(member)
+    await cell.start(**options)
+    await cell.stay_quiet()
+    assert cell.handled().total() == 3

@@ -1,0 +1,114 @@
+"""Promises about what a handler returns or raises."""
+
+import asyncio
+
+import msgspec
+import pytest
+
+from streamfw import Batch, DeadLetter
+from streamfw.errors import ReplyTimeout
+from streamfw.message import ERROR, ERROR_TYPE
+from tests.combinations.ledger import Item
+
+from .cell import cells
+from .service import PAUSE, Hopeless
+
+
+@cells("mysql_own_rowlock-none")
+async def test_outcomes(cell):
+    await cell.start(attempts=2, on_error={Hopeless: DeadLetter}, workers=2)
+    acts = ["drop", "reject", "hopeless", "fail pass", "pause pass", "uncounted uncounted fail pass"]
+    items = await cell.publish(*(cell.item(f"key{place}", act) for place, act in enumerate(acts)))
+    _, rejected, hopeless, *retried = items
+    await cell.until_handled(retried)
+    await cell.until_dead(rejected, hopeless)
+    await cell.stop()
+    await cell.start()  # it would get what was not settled
+    await cell.fence()
+    assert [cell.attempts(item) for item in items] == [[1], [1], [1], [1, 2], [1, 2], [1, 1, 1, 2]]
+    first, second = cell.begins(retried[1])
+    assert second.time - first.time > 0.99 * PAUSE
+    letters = await cell.letters()
+    assert letters.keys() == {rejected, hopeless}
+    assert "on purpose" in letters[rejected].headers[ERROR]
+    assert "no such order" in letters[hopeless].headers[ERROR]
+
+
+@cells("rabbit_stream-none")
+async def test_failures_are_visible(cell):
+    await cell.start(attempts=3)
+    failing, undecodable, behind = cell.item("key", "fail"), cell.item("key", None), cell.item("key")
+    await cell.publish(failing, undecodable, behind, headers={"tenant": "acme"})
+    letters = await cell.until_dead(failing, undecodable)
+    await cell.until_handled([behind])
+    assert cell.attempts(failing) == [1, 2, 3]
+    assert not cell.begins(undecodable)
+    assert "Failure" in letters[failing].headers[ERROR_TYPE]
+    assert "out of tea" in letters[failing].headers[ERROR]
+    assert "act" in letters[undecodable].headers[ERROR]
+    for item in (failing, undecodable) if cell.form != "postgres_wal" else ():  # a change has no body of its own
+        assert (letters[item].body, letters[item].headers["tenant"]) == (msgspec.json.encode(item), "acme")
+
+
+@cells("sqlite_lease-none")
+async def test_a_timeout_is_a_failure(cell):
+    await cell.start(attempts=2, timeout=0.2)
+    once, always = await cell.publish(cell.item("once", "hold pass"), cell.item("always", "hold"))
+    letters = await cell.until_dead(always)
+    await cell.until_handled([once])
+    assert cell.attempts(once) == cell.attempts(always) == [1, 2]
+    assert "0.2 s" in letters[always].headers[ERROR]
+
+
+@cells("mysql_lease-none")
+async def test_a_handler_that_the_shutdown_cancels_has_not_failed(cell):
+    member = await cell.start(attempts=1, drain=0.2)
+    (item,) = await cell.publish(cell.item("key", "hold pass"))
+    await cell.until("the handler is at work", lambda: cell.begins(item))
+    await cell.stop(member)
+    await cell.start(attempts=1)
+    await cell.until_handled([item])
+    assert cell.attempts(item) == [1, 1]
+    assert not await cell.letters()
+
+
+@cells("shared_log-none")
+async def test_only_the_failed_part_of_a_batch_comes_again(cell):
+    options = {"batch": Batch(4, wait=0.5), "attempts": 2}
+    await cell.register(**options)
+    once, always, *good = await cell.publish(cell.item("a", "fail pass"), cell.item("b", "fail"), *cell.items(15))
+    await cell.start(**options)
+    await cell.until_handled([once, *good])
+    assert (await cell.until_dead(always)).keys() == {always}
+    assert [len(cell.begins(item)) for item in (once, always, *good)] == [2, 2] + [1] * 15
+    assert 1 < max(len(batch.items) for batch in cell.ledger.of("batch")) <= 4
+
+
+@cells("redis-key")
+async def test_a_request_gets_its_own_reply(cell):
+    await cell.start(workers=4)
+
+    def ask(item, timeout=120):
+        return cell.client.request(cell.name_of_source, item, int, key=item.key, timeout=timeout)
+
+    unanswered = cell.item("key", "drop")
+    if cell.keeps("replies"):
+        items = [cell.item("retried", "fail pass"), *cell.items(10)]
+        assert await asyncio.gather(*map(ask, items)) == [item.number for item in items]
+    else:
+        unanswered = Item("key", 1)
+    with pytest.raises(ReplyTimeout):
+        await ask(unanswered, timeout=0.2)
+
+
+@cells("sqlite_own-key")
+async def test_a_transaction_commits_what_its_handler_publishes_with_the_message(cell):
+    if cell.refuses("transactions", transactional=True):
+        return
+    await cell.start(transactional=True)
+    items = await cell.publish(cell.item("key", "spoil emit"))
+    await cell.until_handled(items)
+    items += await cell.publish(cell.item("key", "emit"))
+    await cell.until("both results have arrived", lambda: {*cell.results()} == {item.number for item in items})
+    await cell.stop()
+    assert sorted(cell.results()) == [item.number for item in items]

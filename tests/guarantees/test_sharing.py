@@ -1,0 +1,102 @@
+"""Promises about the processes of a group, and about several groups."""
+
+import time
+from contextlib import suppress
+
+import pytest
+
+from streamfw.errors import Unroutable
+from tests.combinations.ledger import MAIN, OTHER
+
+from .cell import cells
+
+GROUPS = (MAIN, OTHER)
+
+
+@cells("shared_log-key")
+async def test_free_processes_share_a_backlog(cell, record_property):
+    for _ in range(3):
+        await cell.start()
+    if cell.keeps("processes share") and not cell.keeps("free process"):
+        await cell.until_all_work()
+    items, published = await cell.publish(*cell.items(12, act="hold")), time.monotonic()
+
+    def at_work():
+        return {entry.replica for item in items for entry in cell.begins(item)}
+
+    await cell.until("a handler is at work", at_work)
+    await cell.judge_soon("processes share", "all three members are at work", lambda: len(at_work()) == 3)
+    if cell.keeps("processes share"):
+        record_property("seconds until free processes work", time.monotonic() - published)
+    cell.open_gate()
+    await cell.until_handled(items)
+
+
+@cells("rabbit_quorum-none")
+async def test_a_free_process_gets_what_waits_behind_a_long_job(cell, record_property):
+    await cell.start()
+    long = cell.item("long", "hold")
+    await cell.until_handled(await cell.publish(*cell.items(200)))
+    _, *quick = await cell.publish(long, *cell.items(5, "behind{}"))
+    await cell.until("the long job has begun", lambda: cell.begins(long))
+    cell.launch()
+    launched = time.monotonic()
+    if cell.keeps("free process"):
+        await cell.until_handled(quick)
+        record_property("seconds until free processes work", time.monotonic() - launched)
+    quick += await cell.publish(*cell.items(20, "later{}"))
+    await cell.judge_soon("free process", "the quick jobs are handled", lambda: cell.has_handled(quick))
+    cell.open_gate()
+    await cell.until_handled([long, *quick])
+
+
+@cells("rabbit_quorum-none shared_topic-none")
+async def test_each_group_gets_its_messages_and_only_those(cell):
+    if cell.refuses("groups", groups=GROUPS):
+        return
+    await cell.register(groups=(OTHER,))
+    await cell.start()
+    if cell.form != "postgres_wal":
+        with suppress(Unroutable):
+            await cell.client.publish(f"{cell.site.name}.{MAIN}_{cell.site.name}", cell.item("stray"))
+    items = await cell.publish(cell.item("retried", "pause pass"), *cell.items(5))
+    await cell.until_handled(items)
+    await cell.start(groups=(OTHER,))  # it was away, and does not see the other group's retry
+    items += await cell.publish(*cell.items(5))
+    for group in GROUPS:
+        await cell.until_handled(items, group)
+    await cell.stop()
+    assert cell.handled(MAIN) == cell.handled(OTHER) == dict.fromkeys(items, 1)
+
+
+@cells("redis-none mysql_rowlock-none")
+async def test_early_messages_reach_every_group_of_the_first_app(cell):
+    groups = (MAIN,) if cell.refuses("groups", groups=GROUPS) else GROUPS
+    if not cell.keeps("early messages") and cell.form != "postgres_wal":
+        with pytest.raises(Unroutable):
+            await cell.publish(cell.item("early"))
+        return
+    early = await cell.publish(*cell.items(3))
+    await cell.start(groups=groups)
+    later = await cell.publish(*cell.items(3))
+    for group in groups:
+        await cell.until_handled(later, group)
+    await cell.judge_soon(
+        "early messages", "each group has them", lambda: all(cell.has_handled(early, group) for group in groups)
+    )
+
+
+@cells("postgres_own_rowlock-none")
+async def test_back_pressure_uses_no_attempt(cell):
+    await cell.start(attempts=2, beside="full")
+    items = await cell.publish(*cell.items(3))
+
+    async def refused_often():
+        assert not await cell.letters()
+        return any(len(cell.begins(item)) > 2 for item in items)
+
+    await cell.until("a result was refused twice", refused_often, tick=0.2)
+    cell.open_gate()
+    numbers = {item.number for item in items}
+    await cell.until("all results have arrived", lambda: set(cell.results()) == numbers)
+    assert not await cell.letters()
