@@ -3,7 +3,6 @@
 No rule has an upper bound on time. Each exception names the page that states its cause.
 """
 
-import logging
 import re
 from collections import Counter
 from itertools import combinations
@@ -108,9 +107,15 @@ def _exactly_once(case):
     return case.transaction == "own" and settles_in_it and case.outbox == "none" and case.inbox == "none"
 
 
-def _troubled(ledger, since):
+LEASE_ENDED = re.compile(
+    r"the leases? of \d+ messages (in work has|have) ended|what is out is lost|settlements came too late"
+    r"|ended by another owner|this process was suspended, or its event loop was blocked; reading"
+)
+
+
+def _lease_ended(ledger, since):
     """A short lease also ends on a busy machine. The app warns of that."""
-    return any(line.count >= logging.WARNING and line.place > since.place for line in ledger.of("log"))
+    return any(LEASE_ENDED.search(line.text) for line in ledger.of("log") if line.place > since.place)
 
 
 def _behind_the_position(case, ledger, item, earlier):
@@ -139,7 +144,7 @@ def cause_of_repeat(case, ledger, item, earlier):
     if any(one.replica == earlier.replica for one in ledger.of("killed")):
         return "its process was killed"
     before = crash and ledger.by_item("publishing").get(item, crash)[0].place < crash[0].place
-    if case.event == "outage" and (before or not crash or _troubled(ledger, crash[0])):
+    if case.event == "outage" and (before or not crash or _lease_ended(ledger, crash[0])):
         return "its lease ended"
     if case.inbox == "none":
         if before and (case.relayed or case.publisher == "handler"):

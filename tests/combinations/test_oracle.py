@@ -29,6 +29,7 @@ def together(*items):
 
 
 KILLED = sent(A) + ran(A, replica="victim") + fact("killed", replica="victim") + ran(A)
+LAPSED = "the lease of 1 messages in work has ended"
 LEDGERS = [  # the rule that breaks (0: none), the case, the ledger
     (0, "order=key limit=key", sent(A, B, C) + together(A, C) + ran(B)),
     (0, "order=key", fact("publishing", A) + sent(B) + fact("committed", A) + ran(B, A)),
@@ -53,6 +54,8 @@ LEDGERS = [  # the rule that breaks (0: none), the case, the ledger
     (4, "event=kill", KILLED + ran(A)),
     (4, "event=kill transaction=own", KILLED + fact("effect", A, A)),
     (4, "event=outage", fact("recovered") + sent(A) + ran(A, A)),
+    (4, "event=outage", fact("recovered") + sent(A) + fact("log", text="a slow handler", count=30) + ran(A, A)),
+    (0, "event=outage", fact("recovered") + sent(A) + fact("log", text=LAPSED, count=30) + ran(A, A)),
     (4, "source=stream event=restart", sent(A, C) + ran(A) + fact("drained") + ran(A, C)),
     (5, "event=failing", sent(A) + fact("give up", A) + ran(A)),
     (6, "limit=running", sent(A, B, C) + together(A, B, C)),

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from streamfw import Message, subscriber
-from streamfw.errors import DecodeError
+from streamfw.errors import Blocked, DecodeError, OutcomeUnknown, Unavailable
 from streamfw.outcome import ACK, Ack, Backoff, DeadLetter, Drop, Outcome, Policy, Retry
 
 
@@ -48,6 +48,16 @@ def test_without_a_dead_letter_what_would_go_there_is_dropped() -> None:
     policy = Policy(1, dead_letter=False)
     for result in (ValueError("x"), DeadLetter("x"), DecodeError("x")):
         assert isinstance(policy.outcome(message(), result), Drop)
+
+
+@pytest.mark.parametrize("kind", [Blocked, Unavailable, OutcomeUnknown])
+def test_the_trouble_of_a_broker_uses_no_attempt_and_its_pauses_grow(kind) -> None:
+    policy = Policy(1, Backoff(jitter=False), on_error={Exception: DeadLetter})
+    errors = [kind("full"), kind("full"), ExceptionGroup("tasks", [kind("full")])]
+    outcomes = [policy.outcome(message(), error) for error in errors]
+    assert [(one.after, one.counted) for one in outcomes] == [(1, False), (2, False), (4, False)]
+    assert isinstance(policy.outcome(message(), ExceptionGroup("tasks", [kind("full"), KeyError()])), DeadLetter)
+    assert isinstance(Policy(on_error={kind: Drop}).outcome(message(), kind("full")), Drop)
 
 
 def test_what_cannot_be_decoded_is_not_tried_again_unless_a_rule_says_so() -> None:

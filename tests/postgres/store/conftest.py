@@ -45,9 +45,7 @@ class Shop:
 
 
 @pytest.fixture
-async def shop(migrated, database, monkeypatch):
-    # Otherwise a busy machine looks like a slow handler, whose waiting messages are given back and change their order.
-    monkeypatch.setattr("streamfw.runtime.prefetch.Prefetch.surplus", lambda self, ready: 0)
+async def shop(migrated, database):
     sql = await database.connect()
     await sql.execute("create table sale (id serial primary key, n int, tx bigint default txid_current())")
     yield Shop(database, sql)

@@ -93,7 +93,7 @@ async def test_ids_stay_text(shop, form):
 
     await shop.load([*range(len(ids))] * 2, ids.__getitem__)
     await shop.drain(shop.app(sell, options={"form": form}))
-    assert (await shop.sales(), await shop.marks()) == (list(range(len(ids))), set(ids))
+    assert (sorted(await shop.sales()), await shop.marks()) == (list(range(len(ids))), set(ids))
 
 
 async def test_a_key_that_cannot_be_stored_fails_only_its_message(shop):
@@ -136,7 +136,7 @@ async def test_a_batch_with_some_duplicates(shop):
 
     await shop.load([0, 1, 1, 2, 2, 3, 0, 4, 0, 1, 2, 3])
     await shop.drain(shop.app(sell))
-    assert await shop.sales() == [0, 1, 2, 3, 4]
+    assert sorted(await shop.sales()) == [0, 1, 2, 3, 4]
 
 
 async def test_a_handler_that_deallocates_or_times_out_harms_no_other(shop):

@@ -40,7 +40,7 @@ async def test_the_time_ends_it_and_the_rest_is_not_marked(shop):
 
     await shop.load(range(10))
     await shop.drain(shop.app(sell))
-    assert await shop.sales() == list(range(10))
+    assert sorted(await shop.sales()) == list(range(10))
     assert max(await shop.commits()) <= 2
 
 
@@ -106,7 +106,7 @@ async def test_a_handler_that_ends_the_transaction_harms_no_other_message(shop, 
 
     await shop.load(range(7))
     await shop.drain(shop.app(sell))
-    assert await shop.sales() == list(range(7))
+    assert sorted(await shop.sales()) == list(range(7))
 
 
 async def test_each_step_after_the_commit_has_the_whole_timeout():
