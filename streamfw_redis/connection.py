@@ -16,8 +16,9 @@ from .admin.dead_letters import RedisDeadLetters
 from .admin.server import data_warnings, require_usable
 from .client import Client, Script
 from .consume.channel import Channel, ChannelSource
+from .consume.scripts import FIRST_GROUPS
 from .consume.source import StreamSource
-from .layout import name_mistake
+from .layout import name_mistake, raw
 from .publish.publisher import Publisher
 from .settings import Settings
 
@@ -56,7 +57,15 @@ class RedisConnection(Administration, Connection):
         await self._client.close()
 
     async def expect(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
-        """Warn of settings that lose messages, unless the app only listens to channels."""
+        """Create the groups of a new name together, so that each gets the earlier messages. Warn of settings that lose
+        messages, unless the app only listens to channels."""
+        groups: dict[str, set[bytes]] = {}
+        for one in subscriptions:
+            if one.source is None and not one.elsewhere:
+                groups.setdefault(one.name, set()).add(raw(one.group))
+        for name, some in groups.items():
+            if len(some) > 1:
+                await self._client.run(FIRST_GROUPS, (raw(name),), 0, *some)
         if subscriptions and all(isinstance(one.source, Channel) for one in subscriptions):
             return ()
         return await data_warnings(self._client)
@@ -93,6 +102,8 @@ class RedisConnection(Administration, Connection):
         """See `Connection.publish`. An accepted message is as durable as the server's ``appendfsync`` makes it."""
         self._client.check_open()
         answers = await self._publisher.publish(messages)
+        if any(answers) and any(source.subscription.pump.in_handler() for source in self._sources):
+            answers = await self._publisher.beyond_maxmemory(messages, answers)
         for name in {message.name for message in messages if message.delay}:
             self.available(name)  # they learn when it is due
         return answers

@@ -10,7 +10,7 @@ from redis import exceptions
 from streamfw.brokerkit.secrets import certificate_alert
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 
-__all__ = ["Cut", "NotWriting", "answered", "login_failure"]
+__all__ = ["Cut", "Full", "NotWriting", "answered", "login_failure"]
 
 
 class Cut(BrokerUnavailable):
@@ -19,6 +19,10 @@ class Cut(BrokerUnavailable):
 
 class NotWriting(BrokerUnavailable):
     """The server has refused a command for the time being. Nothing has changed."""
+
+
+class Full(NotWriting):
+    """The server has reached ``maxmemory``."""
 
 
 _FOR_NOW: Final = {
@@ -40,7 +44,8 @@ def answered(error: exceptions.RedisError, server: str) -> BrokerError:
     """Return the error for a refusal by the server."""
     code, text = error.status_code or "", str(error).partition(" script: ")[0]
     if code in _FOR_NOW:
-        return NotWriting(f"{server} takes no writes now ({code}): {_FOR_NOW[code]}")
+        kind = Full if code == "OOM" else NotWriting
+        return kind(f"{server} takes no writes now ({code}): {_FOR_NOW[code]}")
     if code in ("NOGROUP", "UNBLOCKED"):
         return BrokerUnavailable(f"{server} has lost a stream or its group, which is created again: {text}")
     if text.startswith("unknown command"):

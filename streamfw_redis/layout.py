@@ -5,6 +5,7 @@
     streamfw:later:STREAM       sorted set: entries that are added to that stream when they are due
     streamfw:members:N:..       hash: the lease and last sign of life of each consumer of a group
     streamfw:recovered:N:..     hash: how often the lease of a pending entry has expired
+    streamfw:due:N:..           sorted set: when the retries are due that an ordered group keeps pending
     streamfw:untrimmed:NAME     expires: the server has lost the groups of this name, and some may not be back yet
     streamfw:names, :channels   sets: the names that `status` shows, and those that are channels
     streamfw:large              hash: for each stream, the id of its last entry with a body above 64 KiB
@@ -79,11 +80,11 @@ def name_mistake(name: str) -> str | None:
     return None if name.encode(errors="replace").decode() == name else f"{name!r} has lone surrogates"
 
 
-def group_keys(name: str, group: str) -> tuple[bytes, bytes, bytes, bytes]:
-    """Return the keys of a group: the stream, its own stream, its members and its recoveries."""
+def group_keys(name: str, group: str) -> tuple[bytes, ...]:
+    """Return the keys of a group: the stream, its own stream, its members, its recoveries and its due times."""
     stream = raw(name)
     place = b"%d:%b:%b" % (len(stream), stream, raw(group))
-    return stream, b"streamfw:own:" + place, b"streamfw:members:" + place, b"streamfw:recovered:" + place
+    return stream, *[b"streamfw:%b:%b" % (kind, place) for kind in (b"own", b"members", b"recovered", b"due")]
 
 
 def packed(headers: Headers) -> bytes:

@@ -69,7 +69,7 @@ _WITHDRAW: Final = Script(
     + """
 local known, others = group_of(STREAM, group), #groups_of(STREAM)
 if known then call('XGROUP', 'DESTROY', STREAM, group); others = others - 1 end
-call('UNLINK', OWN, LATER .. OWN, MEMBERS, RECOVERED)
+call('UNLINK', OWN, LATER .. OWN, MEMBERS, RECOVERED, DUE)
 call('HDEL', LARGE, OWN)
 if others > 0 then
   if ARGV[3] == '1' then trim(STREAM) end

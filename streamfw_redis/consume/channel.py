@@ -64,7 +64,7 @@ class ChannelSource(Source):
         self, client: Client, subscription: Subscription, patience: float, forget: Callable[[Source], None]
     ) -> None:
         self._client, self._name, self._patience, self._forget = client, subscription.name, patience, forget
-        self._most_bytes = subscription.max_bytes
+        self.subscription, self._most_bytes = subscription, subscription.max_bytes
         self._socket: Socket | None = None
         self._readers: list[asyncio.Task[None]] = []
         self._read: deque[Content] = deque()

@@ -9,7 +9,8 @@ Theory of operation
     other group sees it. Ids of that stream have a "+" before them.
 
     An ordered source claims only while no other consumer has entries. Its claims name an epoch, which `JOIN` raises.
-    So a claim that was delayed on a broken connection cannot take entries that later ones would overtake.
+    So a claim that was delayed on a broken connection cannot take entries that later ones would overtake. Its
+    retries stay pending, because they keep their place. A claim returns the rest of their pauses.
 
 All take the keys of `layout.group_keys`, then the group and the consumer. They raise no error for a missing group,
 except `CLAIM`.
@@ -25,7 +26,7 @@ from streamfw_redis.layout import LUA
 GROUP_LUA: Final = (
     LUA
     + """
-local STREAM, OWN, MEMBERS, RECOVERED = unpack(KEYS)
+local STREAM, OWN, MEMBERS, RECOVERED, DUE = unpack(KEYS)
 local group, me, ALL = ARGV[1], ARGV[2], 2147483647
 local streams, prefix, UNTRIMMED = {STREAM, OWN}, {[STREAM] = '', [OWN] = '+'}, 'streamfw:untrimmed:'
 local function place(id) if id:byte(1) == 43 then return OWN, id:sub(2) end return STREAM, id end
@@ -59,15 +60,32 @@ local function trim(stream)  -- up to the first entry that some group has not fi
   end
   if first then call('XTRIM', stream, 'MINID', first) end
 end
+local function pause_of(id) return math.max((call('ZSCORE', DUE, id) or 0) - now, 0) end
 local function expire(stream, pending)
+  -- A retry that is not due yet was not running, so the end of its lease costs it no attempt.
+  if pause_of(prefix[stream] .. pending[1]) > 0 then return hand(stream, pending[1], RELEASED, pending[4] - 1) end
   hand(stream, pending[1], RELEASED, pending[4])
   call('HINCRBY', RECOVERED, prefix[stream] .. pending[1], 1)
 end
 """
 )
 
+# Creates groups at the beginning of a stream that has none, all at once. Key: the stream. Arguments: whether the
+# server has lost them, and the groups.
+FIRST_GROUPS: Final = Script(
+    LUA
+    + """
+if call('SISMEMBER', CHANNELS, KEYS[1]) == 1 or #groups_of(KEYS[1]) > 0 then return end
+for i = 2, #ARGV do
+  if not failed(pcall('XGROUP', 'CREATE', KEYS[1], ARGV[i], '0', 'MKSTREAM')) then call('SADD', NAMES, KEYS[1]) end
+end
+if ARGV[1] == '1' then call('SET', 'streamfw:untrimmed:' .. KEYS[1], 1, 'EX', 300) end
+"""
+)
+
 # Registers the group and the consumer, and releases the consumer's entries except those given. Arguments: epoch, lease,
-# time of presence, whether a new group starts at the beginning, whether the entries count as expired, ids.
+# time of presence, whether the group has existed before, whether the entries count as expired, ids. A new group starts
+# at the beginning while the server's loss of the groups is recent, because it may be one of them.
 JOIN: Final = Script(
     GROUP_LUA
     + """
@@ -77,7 +95,7 @@ local kept = {}
 for i = 8, #ARGV do kept[ARGV[i]] = true end
 for _, stream in ipairs(streams) do
   if not group_of(stream, group) then
-    if ARGV[6] == '1' or #groups_of(stream) == 0 then
+    if ARGV[6] == '1' or #groups_of(stream) == 0 or call('EXISTS', UNTRIMMED .. stream) == 1 then
       call('XGROUP', 'CREATE', stream, group, '0', 'MKSTREAM')
       if ARGV[6] == '1' and stream == STREAM then call('SET', UNTRIMMED .. stream, 1, 'EX', 300) end
     else
@@ -113,7 +131,8 @@ if ARGV[3] == '1' then trim(STREAM) end
 )
 
 # Releases expired entries, removes dead consumers, and trims. The keys of a reply
-# inbox expire an hour after its process. Arguments: epoch, lease, time of presence, whether to trim.
+# inbox expire an hour after its process. Arguments: epoch, lease, time of presence, whether to trim. Returns the
+# groups of the stream that are streamfw's.
 SWEEP: Final = Script(
     GROUP_LUA
     + """
@@ -138,16 +157,21 @@ for _, consumer in ipairs(call('HKEYS', MEMBERS)) do
     end
   end
 end
-if not next(busy) then call('DEL', RECOVERED) end
+if not next(busy) then call('DEL', RECOVERED, DUE) else call('ZREMRANGEBYSCORE', DUE, '-inf', now) end
 if ARGV[6] == '1' then trim(STREAM) end
 if STREAM:sub(1, 15) == 'streamfw.reply.' then for _, key in ipairs(KEYS) do call('EXPIRE', key, 3600) end end
+local ours, own = {}, OWN:sub(1, #OWN - #group)
+for _, one in ipairs(groups_of(STREAM)) do
+  if call('EXISTS', own .. one.name) == 1 then table.insert(ours, one.name) end
+end
+return ours
 """
 )
 
-# Arguments: epoch, count, bytes, whether it is ordered, ids to leave alone. Returns entries with their count and
-# recoveries, new entries, and whether only small ones follow. If that is all, the milliseconds until an entry is due
-# (-1: none) come next, and then the last id of each stream, unless another consumer has the turn. Streams are read in
-# growing steps, to stay near the budget.
+# Arguments: epoch, count, bytes, whether it is ordered, ids to leave alone. Returns entries with their count,
+# recoveries and pause, new entries, and whether only small ones follow. If that is all, the milliseconds until an entry
+# is due (-1: none) come next, and then the last id of each stream, unless another consumer has the turn. Streams are
+# read in growing steps, to stay near the budget.
 CLAIM: Final = Script(
     GROUP_LUA
     + """
@@ -190,7 +214,7 @@ for _, stream in ipairs(streams) do
         call('HDEL', RECOVERED, id)
       elseif fits(entry[2]) then
         hand(stream, pending[1], me, pending[4] + 1)
-        table.insert(again, {id, entry[2], pending[4] + 1, tonumber(call('HGET', RECOVERED, id) or 0)})
+        table.insert(again, {id, entry[2], pending[4] + 1, tonumber(call('HGET', RECOVERED, id) or 0), pause_of(id)})
       end
     end
   end
@@ -202,7 +226,7 @@ for _, stream in ipairs({OWN, STREAM}) do
     read = read and read[1][2] or {}
     for _, entry in ipairs(read) do
       if not fits(entry[2]) then hand(stream, entry[1], RELEASED, 0)
-      elseif stream == OWN then table.insert(again, {'+' .. entry[1], entry[2], 1, 0})
+      elseif stream == OWN then table.insert(again, {'+' .. entry[1], entry[2], 1, 0, 0})
       else new[#new + 1] = entry end
     end
     if #read < step then break end
@@ -274,18 +298,22 @@ return done
 )
 
 # Renews the entries that are ours, and returns their ids. Arguments: what else to store ('count', 'recovered' or
-# nothing), and pairs of an id and that value.
+# nothing), and pairs of an id and that value. A count is that of a retry, whose pause follows it.
 HOLD: Final = Script(
     GROUP_LUA
     + """
 local ours, epoch, lease, present = {}, member(me)
 if epoch then alive(epoch, lease, math.max(lease, present - now)) end
-for i = 4, #ARGV, 2 do
+for i = 4, #ARGV, ARGV[3] == 'count' and 3 or 2 do
   local stream, id = place(ARGV[i])
   local count = count_of(stream, id)
   if count then
     hand(stream, id, me, ARGV[3] == 'count' and tonumber(ARGV[i + 1]) or count)
     if ARGV[3] == 'recovered' then call('HSET', RECOVERED, ARGV[i], ARGV[i + 1]) end
+    if ARGV[3] == 'count' then
+      call('HDEL', RECOVERED, ARGV[i])  -- its handler has ended, so it is no suspect any more
+      call('ZADD', DUE, now + ARGV[i + 2], ARGV[i])
+    end
     table.insert(ours, ARGV[i])
   end
 end

@@ -34,7 +34,7 @@ __all__ = ["StreamSource"]
 _BLOCK = 20  # seconds of one XREAD
 _PLAIN, _FEW = 0.1, 16  # seconds of plain reads after a script, and entries for the script between them
 _New: TypeAlias = tuple[bytes, list[bytes]]
-_Again: TypeAlias = tuple[bytes, list[bytes], int, int]
+_Again: TypeAlias = tuple[bytes, list[bytes], int, int, int]
 
 
 class StreamClaims(Claims[Entry]):
@@ -95,12 +95,14 @@ class StreamClaims(Claims[Entry]):
                 rows.append(self._entry(claim, entry_id, f))
         return rows
 
-    def _entry(self, claim: Claim, entry_id: bytes, fields: list[bytes], count: int = 1, recovered: int = 0) -> Entry:
+    def _entry(
+        self, claim: Claim, entry_id: bytes, fields: list[bytes], count: int = 1, recovered: int = 0, pause: int = 0
+    ) -> Entry:
         body, message_id, key, headers, timestamp, before = content_of(self._name, entry_id.lstrip(b"+"), fields)
         return Entry(
             name=self._name, body=body, message_id=message_id, key=key, attempt=before + count, timestamp=timestamp,
             raw_headers=headers, lane=key if self._ordered else None, id=entry_id, claim=claim, recovered=recovered,
-            before=before, stored=body,
+            before=before, stored=body, pause=pause / 1000,
         )  # fmt: skip
 
     async def _usable(self, batch: list[Entry]) -> list[Entry]:
@@ -133,6 +135,8 @@ class StreamSource(TableSource[Entry]):
         await self._pending.join([*self.out.rows, *self._spared()])
 
     async def _after_claim(self, claimed: Claimed[Entry]) -> None:
+        for entry in [one for one in (*claimed.deliveries, *claimed.suspects) if one.pause]:
+            self.pump.postpone(entry, entry.pause)
         rest = self._claimer.rest
         if rest is None or self._claimer.cautious or (claimed.some and not claimed.deliveries):
             self._look = True

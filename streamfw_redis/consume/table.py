@@ -27,12 +27,13 @@ _MOST: Final = 2000  # entries of one script; Lua passes at most 8,000 arguments
 
 class Entry(LeasedDelivery, gc=False, kw_only=True):
     """A claimed entry. `before`: the attempts of the entries that it is a copy of. `stored`: its body for a copy,
-    because middleware may replace `body`."""
+    because middleware may replace `body`. `pause`: the seconds that a retry of an earlier claim still has to wait."""
 
     id: bytes
     stored: bytes
     priority: int = 0
     before: int = 0
+    pause: float = 0.0
 
 
 class Pending:
@@ -48,6 +49,7 @@ class Pending:
         self._who = raw(subscription.group), f"{subscription.member or 'streamfw'}-{secrets.token_hex(6)}"
         self._times = math.ceil(settings.lease * 1000), math.ceil(max(settings.lease, 3 * settings.poll) * 1000)
         self.epoch = 0
+        self._groups: list[bytes] = []  # of the stream, at the last sweep
 
     async def run(self, script: Script, *arguments: Argument) -> Any:
         """Run one of `scripts`."""
@@ -55,7 +57,10 @@ class Pending:
 
     async def join(self, keep: Iterable[RowId], expired: bool = False) -> None:
         """Register, and give back the consumer's other entries. A group that the server has lost starts again at the
-        beginning, because other groups may have been quicker."""
+        beginning, because other groups may have been quicker. The other groups are created with it, so that they miss
+        nothing, however late their processes return."""
+        if len(self._groups) > 1:
+            await self._client.run(scripts.FIRST_GROUPS, self.keys[:1], 1, *self._groups)
         self.epoch += 1
         flags = int(self.epoch > 1), int(expired)
         if await self.run(scripts.JOIN, self.epoch, *self._times, *flags, *cast("Iterable[bytes]", keep)):
@@ -67,7 +72,7 @@ class Pending:
 
     async def sweep(self) -> None:
         """Take entries away from dead consumers."""
-        await self.run(scripts.SWEEP, self.epoch, *self._times, self._trim)
+        self._groups = await self.run(scripts.SWEEP, self.epoch, *self._times, self._trim) or self._groups
 
     async def leave(self) -> None:
         """Give back all entries, and remove the consumer."""
@@ -78,7 +83,7 @@ class Pending:
         read = await self._client.call("XREADGROUP", "GROUP", *self._who, "COUNT", count, "STREAMS", self.keys[0], ">")
         return read[0][1] if read else []
 
-    async def _hold(self, what: str, values: Iterable[tuple[bytes, int]]) -> set[RowId]:
+    async def _hold(self, what: str, values: Iterable[tuple[Argument, ...]]) -> set[RowId]:
         return set(await self.run(scripts.HOLD, what, *[part for pair in values for part in pair]))
 
     async def renew(self, rows: Sequence[Entry]) -> Collection[RowId]:
@@ -90,7 +95,9 @@ class Pending:
         await self._hold("recovered", [(row.id, recovered)])
 
     async def store_attempts(self, rows: Sequence[Entry]) -> None:
-        await self._hold("count", [(row.id, row.attempt - row.before) for row in rows if not row.lost])
+        pause = self._subscription.pump.pause_left
+        retries = [(row.id, row.attempt - row.before, math.ceil(pause(row) * 1000)) for row in rows if not row.lost]
+        await self._hold("count", retries)
 
     async def _acknowledge(self, ids: Sequence[bytes]) -> int:
         count = 0

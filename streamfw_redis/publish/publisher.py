@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final
 
 from streamfw.brokerkit.combining import Combined
@@ -21,16 +21,17 @@ from streamfw.errors import (
 )
 from streamfw.message import Outgoing
 from streamfw_redis.client import Argument, Client, Script
-from streamfw_redis.errors import Cut, NotWriting
+from streamfw_redis.errors import Cut, Full, NotWriting
 from streamfw_redis.layout import LUA, name_mistake, packed, raw, text
 
 __all__ = ["Publisher"]
 
 _MOST, _MOST_BYTES = 1000, 8 * 1024 * 1024  # of one script, because the server does nothing else meanwhile
+_HEADROOM = 16 * 1024 * 1024  # bytes that handlers may add to a full server, or a tenth of its memory if that is more
 
 # Seven arguments per message. A key has a byte before it, because it may be empty. Returns the places of the failed
 # messages, each with the server's error, or with '' if nobody reads its name.
-_PUBLISH: Final = Script(
+_LUA: Final = (
     LUA
     + r"""
 local failures, channel, read, listed = {}, {}, {}, {}
@@ -56,9 +57,10 @@ for i = 1, #ARGV, 7 do
   if failed(answer) then table.insert(failures, {(i - 1) / 7, answer.err}) end
 end
 return failures
-""",
-    drains=False,
+"""
 )
+_PUBLISH: Final = Script(_LUA, drains=False)
+_PUBLISH_TO_DRAIN: Final = Script(_LUA)
 
 
 @lru_cache(maxsize=1024)
@@ -79,9 +81,33 @@ class Publisher:
 
     def __init__(self, client: Client, max_body: int) -> None:
         self._client, self._max_body = client, max_body
-        self.publish = Combined(self._publish)
+        self.publish = Combined(partial(self._publish, _PUBLISH))
+        self._publish_to_drain = Combined(self._publish_within_headroom)
+        self._ceiling: int | None = None  # bytes of memory, while the server is full
 
-    async def _publish(self, messages: Sequence[Outgoing]) -> list[PublishError | None]:
+    async def beyond_maxmemory(
+        self, messages: Sequence[Outgoing], answers: Sequence[PublishError | None]
+    ) -> Sequence[PublishError | None]:
+        """Publish again what a full server has refused to a handler, and return the new answers. The handler's message
+        frees its memory only after this publish, so without it the server would stay full."""
+        refused = [at for at, error in enumerate(answers) if error is not None and isinstance(error.__cause__, Full)]
+        if not refused:
+            return answers
+        again = dict(zip(refused, await self._publish_to_drain([messages[at] for at in refused]), strict=True))
+        return [again.get(at, answer) for at, answer in enumerate(answers)]
+
+    async def _publish_within_headroom(self, messages: Sequence[Outgoing]) -> list[PublishError | None]:
+        try:
+            info = text(await self._client.call("INFO", "memory"))
+        except BrokerClosed:
+            raise
+        except BrokerError:  # INFO may be forbidden; then the server's own limit holds
+            return await self._publish(_PUBLISH, messages)
+        used = int(info.partition("used_memory:")[2].split()[0])
+        self._ceiling = self._ceiling or used + max(_HEADROOM, used // 10)
+        return await self._publish(_PUBLISH_TO_DRAIN if used < self._ceiling else _PUBLISH, messages)
+
+    async def _publish(self, script: Script, messages: Sequence[Outgoing]) -> list[PublishError | None]:
         answers: list[PublishError | None] = [None] * len(messages)
         places: list[int] = []
         arguments: list[Argument] = []
@@ -97,7 +123,7 @@ class Publisher:
                 answers[place] = _error(Rejected, error, message)
             if places and (place == len(messages) - 1 or len(places) == _MOST or size > _MOST_BYTES):
                 try:
-                    failures = await self._client.run(_PUBLISH, (), *arguments)
+                    failures = await self._client.run(script, (), *arguments)
                 except BrokerClosed:
                     raise
                 except BrokerError as error:  # later ones are not sent, so that none overtakes
@@ -106,6 +132,8 @@ class Publisher:
                         unknown = isinstance(error, Cut) and at <= place
                         answers[at] = _error(OutcomeUnknown if unknown else kind, error, messages[at])
                     break
+                if script is _PUBLISH:
+                    self._ceiling = None
                 for at, why in failures:
                     answers[places[at]] = self._refusal(text(why), messages[places[at]])
                 places, arguments, size = [], [], 0

@@ -4,10 +4,11 @@ import asyncio
 import re
 import subprocess
 from pathlib import Path
+from typing import Annotated
 
 import pytest
 
-from streamfw import App, DeadLetter, Retry
+from streamfw import App, DeadLetter, Publisher, Retry, SyncPublisher, subscriber
 from streamfw.broker import Subscription
 from streamfw.errors import Blocked, BrokerRefused, OutcomeUnknown, Rejected, Unavailable
 from streamfw.testing.conformance._kit import numbered, outgoing
@@ -163,6 +164,44 @@ async def test_a_full_server_blocks_publishers_and_lets_consumers_drain(own_redi
         assert await one.settle([first], Retry(0.01)) + await one.settle([second], DeadLetter("no")) == []
         await one.acknowledge([third, *await one.take(1)])
         assert client.xlen("orders") == 0
+
+
+@pytest.mark.parametrize("threads", [False, True])
+async def test_handlers_that_publish_drain_a_full_server(own_redis, client, threads):
+    async def forward(number: int) -> int:
+        return number
+
+    def forward_in_a_thread(number: int, copies: Annotated[SyncPublisher[int], "copies"]) -> None:
+        copies.publish(number)
+
+    options = {} if threads else {"publishes": "copies"}
+    handler = subscriber("orders", attempts=1, workers=4, **options)(forward_in_a_thread if threads else forward)
+    for number in range(180):
+        client.xadd("orders", {"body": number})
+    client.config_set("maxmemory", 1)
+    async with App(handler, broker=broker_of(own_redis)).running() as app:
+        await eventually(lambda: client.xlen("orders") == 0)
+        with pytest.raises(Blocked):
+            await app.publish("copies", 0)
+    assert (client.xlen("copies"), client.xlen("orders.dead")) == (180, 0)
+
+
+async def test_handlers_cannot_fill_a_full_server_without_end(own_redis, client):
+    accepted, refused = [], []
+
+    @subscriber("orders")
+    async def multiply(number: int, copies: Annotated[Publisher[bytes], "copies"]) -> None:
+        try:
+            while len(accepted) < 100:
+                accepted.append(await copies.publish(bytes(2**20)))
+        except Blocked as error:
+            refused.append(error)
+
+    client.xadd("orders", {"body": 1})
+    client.config_set("maxmemory", 1)
+    async with App(multiply, broker=broker_of(own_redis)).running():
+        await eventually(lambda: client.xlen("orders") == 0)
+    assert refused and 1 <= len(accepted) <= 17
 
 
 async def test_a_demoted_primary_is_an_outage(own_redis, client, services_directory):

@@ -307,3 +307,30 @@ async def test_after_a_loss_of_data_nothing_is_trimmed_before_the_other_groups_a
         await quick.settle(await quick.take(1), ACK)
         assert client.xlen("orders") == 1
         assert bodies(await slow.take(1)) == [b"new"]
+
+
+@pytest.mark.parametrize("known", [True, False])
+async def test_a_group_that_returns_as_a_new_process_after_a_loss_of_data_misses_nothing(own_redis, client, known):
+    async with member(own_redis, "running") as running:
+        async with member(own_redis, "away"):
+            if known:
+                await running.source._pending.sweep()
+        client.flushall()
+        sent = await running.send("orders", *numbered(5))
+        await running.source.reopen()
+        if known:
+            client.delete("streamfw:untrimmed:orders")  # five minutes later
+        await running.settle(await running.take(5), ACK)
+        async with member(own_redis, "away") as returned:
+            assert ids(await returned.take(5)) == sent
+
+
+async def test_a_crash_costs_a_waiting_retry_neither_an_attempt_nor_its_pause(own_redis, client):
+    async with member(own_redis, ordered_by="key") as first, member(own_redis, ordered_by="key") as second:
+        await first.send("orders", b"x", key="k")
+        (entry,) = await first.take(1)
+        entry.attempt, first.source.pump.pause_left = 2, lambda delivery: 3600
+        await first.source._pending.store_attempts([entry])
+        expire(client)
+        (again,) = await second.take(1)
+        assert (again.attempt, again.recovered) == (2, 0) and 1800 < again.pause <= 3600
