@@ -12,6 +12,9 @@ class Member(Protocol):
     def stand_aside(self) -> None:
         """Begin and fetch nothing until `come_back`. The source cannot undo this with `PumpControl.release`."""
 
+    def keep_waiting(self) -> None:
+        """Let the deliveries that now wait for a retry or a limit go on waiting until `come_back`."""
+
     def come_back(self) -> None:
         """Continue, unless the source holds the pump."""
 
@@ -53,14 +56,18 @@ class Solo:
     async def enter(self, pump: object, patience: float) -> bool:
         """Stop the handlers of all other pumps, until `leave`. Return False if some still run after `patience` seconds.
 
-        One pump enters at a time. Finished work is made durable, so that a crash does not repeat it.
+        The entering pump's own waiting retries do not begin either. One pump enters at a time. Finished work is made
+        durable, so that a crash does not repeat it.
         """
         await self._lock.acquire()
         self.owner = pump
         try:
             others = [member for member in self._members if member is not pump]
-            for member in others:
-                member.stand_aside()
+            for member in self._members:
+                if member is pump:
+                    member.keep_waiting()
+                else:
+                    member.stand_aside()
             quiet = all(await asyncio.gather(*(member.quiesce(patience) for member in others)))
             await asyncio.gather(*(member.commit_finished() for member in self._members))
         except BaseException:

@@ -44,6 +44,7 @@ class Control(ABC):
         self.on_crowded: Callable[[], None] | None = None
         self._done: list[Settlement] = []
         self._on_hold = self._aside = False
+        self._kept_waiting: dict[int, Delivery] = {}
         self._source_crowded: str | None = None
 
     @abstractmethod
@@ -60,7 +61,11 @@ class Control(ABC):
         self._aside = True
         self._stop_workers()
 
+    def keep_waiting(self) -> None:
+        self._kept_waiting = self.lanes.with_timers()
+
     def come_back(self) -> None:
+        self._kept_waiting = {}
         if not self._aside:
             return
         self._aside = False

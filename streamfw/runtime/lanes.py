@@ -102,6 +102,10 @@ class Lanes:
             return 0.0
         return max(0.0, self._timers[id(delivery)][2] - self._clock())
 
+    def with_timers(self) -> dict[int, Delivery]:
+        """Return the deliveries that wait for a retry or a limit, by their `id`."""
+        return {key: delivery for key, (_, delivery, _) in self._timers.items()}
+
     def largest_wait(self) -> tuple[Delivery, int]:
         """Return a waiting delivery of the key with the most held messages, and their number. Something must wait."""
         counts: Counter[Hashable] = Counter()

@@ -549,7 +549,10 @@ class Pump(Control):
         """Run a delivery whose pause has ended."""
         if self._stopping:
             return
-        if self.lanes.has_lane(delivery):
+        has_lane = self.lanes.has_lane(delivery)
+        if id(delivery) in self._kept_waiting:  # a suspect is alone
+            self.lanes.wait(delivery, SOON, has_lane, retry=False)
+        elif has_lane:
             self.worker_pool.give_back([delivery])
         else:
             self.worker_pool.front([delivery])

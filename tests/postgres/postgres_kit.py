@@ -148,6 +148,8 @@ class RecordingPump(NoPump):
     def stand_aside(self) -> None:
         self.aside = True
 
+    def keep_waiting(self) -> None: ...
+
     def come_back(self) -> None:
         self.aside = False
 

@@ -19,7 +19,7 @@ a few crashes, all of them would become dead letters. These rules prevent that:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from typing import Generic, Protocol
 
 from streamfw.broker import Subscription
@@ -32,6 +32,7 @@ from .rows import HeldLeases, LeasedDelivery, OpenRows, Row, RowId
 ALONE, SURVIVED = 100, 1000
 # Seconds to wait until no other handler runs, and seconds that a suspect has to survive before others run again.
 PATIENCE = 30.0
+LOOK = 0.1  # seconds between two looks for handlers that have ended with a retry, which settles nothing
 
 
 def is_suspect(recovered: int, attempt: int, attempts: int | None) -> bool:
@@ -143,8 +144,12 @@ class Isolation(Generic[Row]):
         suspects, ids = self.waiting, {delivery.id for delivery in self.waiting}
         loop = asyncio.get_running_loop()
         patience_ends = loop.time() + PATIENCE
-        while self._out.rows.keys() - ids and loop.time() < patience_ends and not self._stopped:
-            await self._wait(patience_ends)
+        while self._has_company(ids) and loop.time() < patience_ends and not self._stopped:
+            await self._wait(min(patience_ends, loop.time() + LOOK))
+        lanes = {row.lane for row in self._out.rows.values() if row.id not in ids} - {None}
+        if not self._stopped and not self._has_company(ids) and any(one.lane in lanes for one in suspects):
+            self.waiting = []
+            return suspects  # they wait behind a retry of their key, so stopping the others would be of no use
         quiet = await self._enter(patience_ends - loop.time())
         if quiet is None:
             return ()
@@ -152,7 +157,7 @@ class Isolation(Generic[Row]):
             self._solo.leave()
             return ()
         # Only a suspect that was really alone is marked: if the process dies now, this one has killed it.
-        marked = quiet and len(suspects) == 1 and not self._out.rows.keys() - ids
+        marked = quiet and len(suspects) == 1 and not self._has_company(ids)
         current = IsolatedSuspects(self._solo, list(ids), self.recovered)
         if marked:
             try:
@@ -169,6 +174,11 @@ class Isolation(Generic[Row]):
             self.recovered % ALONE,
         )
         return suspects
+
+    def _has_company(self, ids: Set[RowId]) -> bool:
+        """Return whether other rows of this source are open and do not wait for a retry or a limit."""
+        waiting, _ = self._subscription.pump.held
+        return len(self._out.rows.keys() - ids) > waiting
 
     async def _enter(self, patience: float) -> bool | None:
         """Stop all other handlers of the process, and return whether they have finished. None: the source was stopped,
@@ -203,15 +213,19 @@ class Isolation(Generic[Row]):
         """Wait until other handlers may run again. Return False if the source was stopped first."""
         assert self.current is not None
         while not self.current.over.is_set() and not self._stopped:
-            await self._wait(asyncio.get_running_loop().time() + PATIENCE)
+            await self._wait(asyncio.get_running_loop().time() + LOOK)
+            self.settled()
         if self.current.over.is_set():
             self.current = None
             return True
         return False
 
     def settled(self) -> bool:
-        """End the isolation if all current suspects are settled. Return whether there are current suspects."""
-        if self.current is None or not self._out.rows.keys().isdisjoint(self.current.row_ids):
+        """End the isolation if all current suspects are settled, or wait for a retry. Return whether that is so."""
+        if self.current is None:
+            return False
+        rows = [self._out.rows[row_id] for row_id in self.current.row_ids if row_id in self._out.rows]
+        if not all(map(self._subscription.pump.pause_left, rows)):
             return False
         self.current.end()
         return True

@@ -142,3 +142,21 @@ async def test_health_names_the_key_that_leaves_no_room():
         source.add(*prepared(70, lambda n: "many", start=30))
         await eventually(lambda: not rig.pump.health().ok)
         assert "key 'many' has 98 of them" in rig.pump.health().detail
+
+
+async def test_a_retry_that_falls_due_waits_while_a_suspect_of_its_pump_is_alone():
+    attempts = []
+
+    async def handler(message: Message):
+        attempts.append(message.attempt)
+        return Retry(after=HOUR) if message.attempt == 1 else None
+
+    source = FakeSource(prepared(1, lambda n: "k"))
+    async with pumping(handler, source, ordered=True) as rig:
+        await eventually(lambda: rig.pump.held[0])
+        assert await rig.pump.solo.enter(rig.pump, HOUR)
+        rig.pump.lanes.now(*source.out.values())
+        await turns(20)
+        assert attempts == [1]
+        rig.pump.solo.leave()
+        await rig.all_ended(1)
