@@ -5,7 +5,7 @@
     streamfw:later:STREAM       sorted set: entries that are added to that stream when they are due
     streamfw:members:N:..       hash: the lease and last sign of life of each consumer of a group
     streamfw:recovered:N:..     hash: how often the lease of a pending entry has expired
-    streamfw:due:N:..           sorted set: when the retries are due that an ordered group keeps pending
+    streamfw:due:N:..           sorted set: the due times of pending retries, by id and by "k" and the key they hold
     streamfw:untrimmed:NAME     expires: the server has lost the groups of this name, and some may not be back yet
     streamfw:names, :channels   sets: the names that `status` shows, and those that are channels
     streamfw:large              hash: for each stream, the id of its last entry with a body above 64 KiB

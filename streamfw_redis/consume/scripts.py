@@ -10,7 +10,8 @@ Theory of operation
 
     An ordered source claims only while no other consumer has entries. Its claims name an epoch, which `JOIN` raises.
     So a claim that was delayed on a broken connection cannot take entries that later ones would overtake. Its
-    retries stay pending, because they keep their place. A claim returns the rest of their pauses.
+    retries stay pending, because they keep their place. A claim returns the rest of their pauses. An entry that
+    was waiting when its lease expired has not run, so it loses no attempt and is no suspect.
 
 All take the keys of `layout.group_keys`, then the group and the consumer. They raise no error for a missing group,
 except `CLAIM`.
@@ -61,9 +62,16 @@ local function trim(stream)  -- up to the first entry that some group has not fi
   if first then call('XTRIM', stream, 'MINID', first) end
 end
 local function pause_of(id) return math.max((call('ZSCORE', DUE, id) or 0) - now, 0) end
+local function was_waiting(stream, id)  -- for its own pause, or for that of its key
+  if call('EXISTS', DUE) == 0 then return false end
+  local entry = call('XRANGE', stream, id, id)[1]
+  for at = 1, entry and #entry[2] or 0, 2 do
+    if entry[2][at] == 'key' and pause_of('k' .. entry[2][at + 1]) > 0 then return true end
+  end
+  return pause_of(prefix[stream] .. id) > 0
+end
 local function expire(stream, pending)
-  -- A retry that is not due yet was not running, so the end of its lease costs it no attempt.
-  if pause_of(prefix[stream] .. pending[1]) > 0 then return hand(stream, pending[1], RELEASED, pending[4] - 1) end
+  if was_waiting(stream, pending[1]) then return hand(stream, pending[1], RELEASED, pending[4] - 1) end
   hand(stream, pending[1], RELEASED, pending[4])
   call('HINCRBY', RECOVERED, prefix[stream] .. pending[1], 1)
 end
@@ -298,13 +306,14 @@ return done
 )
 
 # Renews the entries that are ours, and returns their ids. Arguments: what else to store ('count', 'recovered' or
-# nothing), and pairs of an id and that value. A count is that of a retry, whose pause follows it.
+# nothing), and pairs of an id and that value. A count is that of a retry. Its pause follows, and then 'k' and the key
+# that it holds, or nothing.
 HOLD: Final = Script(
     GROUP_LUA
     + """
 local ours, epoch, lease, present = {}, member(me)
 if epoch then alive(epoch, lease, math.max(lease, present - now)) end
-for i = 4, #ARGV, ARGV[3] == 'count' and 3 or 2 do
+for i = 4, #ARGV, ARGV[3] == 'count' and 4 or 2 do
   local stream, id = place(ARGV[i])
   local count = count_of(stream, id)
   if count then
@@ -313,6 +322,7 @@ for i = 4, #ARGV, ARGV[3] == 'count' and 3 or 2 do
     if ARGV[3] == 'count' then
       call('HDEL', RECOVERED, ARGV[i])  -- its handler has ended, so it is no suspect any more
       call('ZADD', DUE, now + ARGV[i + 2], ARGV[i])
+      if ARGV[i + 3] ~= '' then call('ZADD', DUE, now + ARGV[i + 2], ARGV[i + 3]) end
     end
     table.insert(ours, ARGV[i])
   end

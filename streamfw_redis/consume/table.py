@@ -95,8 +95,13 @@ class Pending:
         await self._hold("recovered", [(row.id, recovered)])
 
     async def store_attempts(self, rows: Sequence[Entry]) -> None:
-        pause = self._subscription.pump.pause_left
-        retries = [(row.id, row.attempt - row.before, math.ceil(pause(row) * 1000)) for row in rows if not row.lost]
+        retries = []
+        for row in [row for row in rows if not row.lost]:
+            pause = math.ceil(self._subscription.pump.pause_left(row) * 1000)
+            held_key = b""
+            if row.key is not None and self._subscription.retries_hold_key:
+                held_key = b"k" + raw(row.key)
+            retries.append((row.id, row.attempt - row.before, pause, held_key))
         await self._hold("count", retries)
 
     async def _acknowledge(self, ids: Sequence[bytes]) -> int:

@@ -325,12 +325,17 @@ async def test_a_group_that_returns_as_a_new_process_after_a_loss_of_data_misses
             assert ids(await returned.take(5)) == sent
 
 
-async def test_a_crash_costs_a_waiting_retry_neither_an_attempt_nor_its_pause(own_redis, client):
+async def test_a_crash_costs_a_waiting_key_neither_an_attempt_nor_its_pause(own_redis, client):
     async with member(own_redis, ordered_by="key") as first, member(own_redis, ordered_by="key") as second:
-        await first.send("orders", b"x", key="k")
-        (entry,) = await first.take(1)
+        await first.send("orders", b"retry", b"behind", key="k")
+        await first.send("orders", b"running", key="other")
+        entry, _, _ = await first.take(3)
         entry.attempt, first.source.pump.pause_left = 2, lambda delivery: 3600
         await first.source._pending.store_attempts([entry])
         expire(client)
-        (again,) = await second.take(1)
-        assert (again.attempt, again.recovered) == (2, 0) and 1800 < again.pause <= 3600
+        again = []
+        while len(again) < 3:
+            again += await second.take(1)
+            await second.acknowledge(again[-1:])
+        assert [(one.attempt, one.recovered) for one in again] == [(2, 0), (1, 0), (2, 1)]
+        assert [one.pause > 1800 for one in again] == [True, False, False]
