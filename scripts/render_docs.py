@@ -22,13 +22,15 @@ from typing import Any
 import msgspec
 import typer
 
+from streamfw import Shared
 from streamfw.administration import Administration
-from streamfw.broker import Broker, Subscription
+from streamfw.broker import Broker, Order, Subscription
 from streamfw.cli.commands import make_program
 from streamfw.config.settings import Settings, SubscriberSettings
 from streamfw.inbox.marks import MarkStore
 from streamfw.limit import RateStore
 from streamfw.memory.broker import MemoryBroker
+from streamfw.observe.promises import EXCEPTIONS, PROMISES, Exemption, Facts, exceptions
 from streamfw.outbox.relay_registry import RelayStore
 from streamfw.outbox.tracked_messages import TrackedStore
 from streamfw.scheduling.store import ScheduleStore
@@ -37,15 +39,15 @@ from streamfw.sqs.contracts import SqsStore
 from streamfw.store.sql import SqlStore
 from streamfw.store.transactions import CallerTransactions, Transactions
 from streamfw.unique import UniqueMessages
-from streamfw_kafka import KafkaBroker
+from streamfw_kafka import KafkaBroker, Topic
 from streamfw_kafka.settings import Settings as KafkaSettings
 from streamfw_mysql import MySqlBroker
 from streamfw_mysql.settings import Settings as MySqlSettings
-from streamfw_postgres import PostgresBroker
+from streamfw_postgres import Log, PostgresBroker, QueueTable, Wal
 from streamfw_postgres.settings import Settings as PostgresSettings
-from streamfw_rabbit import RabbitBroker
+from streamfw_rabbit import MemoryOffsets, RabbitBroker, RabbitQueue, Stream
 from streamfw_rabbit.settings import Settings as RabbitSettings
-from streamfw_redis import RedisBroker
+from streamfw_redis import Channel, RedisBroker
 from streamfw_redis.settings import Settings as RedisSettings
 from streamfw_sqlite import SqliteBroker
 from streamfw_sqlite.settings import Settings as SqliteSettings
@@ -148,11 +150,51 @@ def configuration() -> str:
 BROKERS = """\
 # Brokers
 
-This table shows each feature on each broker, for a plain name and the default options. A source object or an option
-can change a cell, and the page of the broker says how. `streamfw check` shows the guarantees of your own subscribers. A
-missing feature is refused at build, or at the call that asks for it. This page is rendered from the code.
+Every broker keeps the same promises, without and with an order, apart from the exceptions below. `streamfw check` shows
+both for your own subscribers. This page is rendered from the code.
 
-"""
+## Promises
+
+{promises}
+[Outcomes, order, batches and limits](handlers.md) have no exceptions: a broker keeps them, or refuses them at build. A
+message that kills its process makes no other message a dead letter, also where it does not become one itself.
+
+## Exceptions
+
+{exceptions}
+## Features
+
+This table shows each feature on each broker, for a plain name and the default options. A source object or an option
+can change a cell, and the page of the broker says how. A missing feature is refused at build, or at the call that asks
+for it.
+
+{features}"""
+_POSTGRES, _MYSQL, _SQLITE = "postgres://example/shop", "mysql://user@example/shop", "sqlite:///shop.db"
+_KAFKA, _RABBIT, _REDIS = "kafka://example", "amqp://example", "redis://example"
+_ROLES: dict[str, Any] = {role: role for role in ("id", "attempts", "due", "key", "headers", "payload")}
+_LEASED = _ROLES | {"leased_until": "leased_until"}
+# The forms that the table of exceptions names: a broker and a source object.
+FORMS: dict[str, tuple[Broker, object]] = {
+    "memory": (MemoryBroker("memory://"), None),
+    "SQLite": (SqliteBroker(_SQLITE), None),
+    "Postgres, leases": (PostgresBroker(_POSTGRES), None),
+    "Postgres, row locks": (PostgresBroker(_POSTGRES, form="rowlock"), None),
+    "Postgres, advisory locks": (PostgresBroker(_POSTGRES, form="advisory"), None),
+    "MySQL, leases": (MySqlBroker(_MYSQL), None),
+    "MySQL, row locks": (MySqlBroker(_MYSQL, form="rowlock"), None),
+    "own tables, leases": (PostgresBroker(_POSTGRES), QueueTable("job", **_LEASED)),
+    "own tables, row locks": (PostgresBroker(_POSTGRES), QueueTable("job", form="rowlock", **_ROLES)),
+    "own tables, advisory locks": (PostgresBroker(_POSTGRES), QueueTable("job", form="advisory", **_ROLES)),
+    "`Wal`": (PostgresBroker(_POSTGRES), Wal("orders")),
+    "`Shared(Log)`": (PostgresBroker(_POSTGRES), Shared(Log("orders"))),
+    "`Shared(Topic)`": (KafkaBroker(_KAFKA), Shared(Topic("orders"), store="db")),
+    "Kafka": (KafkaBroker(_KAFKA), None),
+    "RabbitMQ, quorum queues": (RabbitBroker(_RABBIT), None),
+    "RabbitMQ, classic queues": (RabbitBroker(_RABBIT), RabbitQueue("orders", type="classic")),
+    "RabbitMQ, streams": (RabbitBroker(_RABBIT), Stream("orders", store=MemoryOffsets())),
+    "Redis": (RedisBroker(_REDIS), None),
+    "Redis, `Channel`": (RedisBroker(_REDIS), Channel("orders")),
+}
 CONTRACTS = {
     "unique messages": UniqueMessages,
     "`status`, `peek`, `dlq`, `forget`": Administration,
@@ -213,13 +255,37 @@ def features(broker: Broker) -> dict[str, str | bool]:
     }
 
 
+def markdown_table(head: list[str], rows: list[list[str]]) -> str:
+    return "".join(f"| {' | '.join(row)} |\n" for row in (head, ["---"] * len(head), *rows))
+
+
+def places_of(exception: Exemption) -> Iterator[str]:
+    """The forms for which this exception gives a reason."""
+    for name, (broker, source) in FORMS.items():
+        applies: dict[Order | None, bool] = {}
+        for order in (None, "key"):
+            subscription = Subscription("orders", source=source, ordered_by=order, attempts=3)
+            can = broker.capabilities_of(subscription)
+            if order is None or (order in can.ordered_by and "row locks" not in name):
+                applies[order] = exception.reason in exceptions(Facts(broker.url, subscription, can)).values()
+        if all(applies.values()):
+            yield name
+        elif any(applies.values()):
+            yield f"{name} ({'without' if applies[None] else 'with'} an order)"
+
+
 def brokers_page() -> str:
     columns = {f"`{broker.url.partition(':')[0]}://`": features(broker) for broker in brokers()}
-    rows = [["feature", *columns], ["---"] * (len(columns) + 1)]
+    rows = []
     for name in next(iter(columns.values())):
         cells = [column[name] for column in columns.values()]
         rows.append([name, *("yes" if cell is True else cell or "no" for cell in cells)])
-    return BROKERS + "".join(f"| {' | '.join(row)} |\n" for row in rows)
+    exempt = [[", ".join(one.promises), one.where or "; ".join(places_of(one)), one.reason] for one in EXCEPTIONS]
+    return BROKERS.format(
+        promises=markdown_table(["promise", "meaning"], [list(promise) for promise in PROMISES.items()]),
+        exceptions=markdown_table(["promises", "where", "instead"], [row for row in exempt if row[1]]),
+        features=markdown_table(["feature", *columns], rows),
+    )
 
 
 # -- command line

@@ -73,6 +73,7 @@ def _subscriber(one: BuiltSubscriber, built: Built, run: AppRun | None) -> Subsc
         subscription=one.subscription,
         capabilities=one.capabilities,
         in_memory=isinstance(broker, MemoryBroker),
+        scheme=broker.url.partition(":")[0],
         durations=None if one.durations is None else one.durations.read(),
         paused=one.paused,
         schedule=one.declaration.schedule,

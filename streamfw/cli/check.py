@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import typer
 
 from streamfw.app import App
-from streamfw.broker import Broker, Capabilities
+from streamfw.broker import Broker
 from streamfw.build.built import Built, BuiltSubscriber, subscriptions_at
 from streamfw.config.brokers import make_broker, options_for
 from streamfw.errors import StreamError, redact
@@ -139,15 +139,18 @@ def _own_guarantees(one: BuiltSubscriber) -> Iterator[tuple[str, str]]:
 
 
 def _show_guarantees(built: Built) -> None:
-    groups: dict[tuple[str, Capabilities, tuple[tuple[str, str], ...]], list[BuiltSubscriber]] = {}
+    groups: dict[tuple[str, tuple[tuple[str, str], ...]], list[BuiltSubscriber]] = {}
     for one in built.subscribers:
-        groups.setdefault((one.broker, one.capabilities, tuple(_own_guarantees(one))), []).append(one)
-    for (name, capabilities, own), subscribers in groups.items():
+        broker = built.brokers[one.broker]
+        of_broker = guarantees(one.capabilities, isinstance(broker, MemoryBroker), one.subscription, broker.url)
+        rows = dict([*of_broker, *_own_guarantees(one)])
+        groups.setdefault((one.broker, tuple(rows.items())), []).append(one)
+    for (name, lines), subscribers in groups.items():
         broker = built.brokers[name]
         say(f"\nGuarantees on {_broker(name, broker)} for {', '.join(handler_of(one) for one in subscribers)}", "bold")
         shown = table("", "")
         shown.show_header = False
-        for what, words in dict([*guarantees(capabilities, isinstance(broker, MemoryBroker)), *own]).items():
+        for what, words in lines:
             shown.add_row(what, cell(words))
         console().print(shown)
     for name, broker in built.brokers.items():

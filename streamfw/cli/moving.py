@@ -74,12 +74,9 @@ def _show_changes(here: Built, there: Broker, url: str) -> None:
 def _changes(one: BuiltSubscriber, here: Broker, there: Broker) -> Changes:
     """Return the guarantees that differ, as they are here and as they would be there."""
     after = there.capabilities_of(one.subscription)
-    pairs = zip(
-        guarantees(one.capabilities, isinstance(here, MemoryBroker)),
-        guarantees(after, isinstance(there, MemoryBroker)),
-        strict=True,
-    )
-    changed = {what: (now, then) for (what, now), (_, then) in pairs if now != then}
+    now = dict(guarantees(one.capabilities, isinstance(here, MemoryBroker), one.subscription, here.url))
+    then = dict(guarantees(after, isinstance(there, MemoryBroker), one.subscription, there.url))
+    changed = {what: (words, then[what]) for what, words in now.items() if then.get(what, words) != words}
     order, transactional = one.declaration.ordered_by, one.declaration.transactional
     # A subscriber does not lose what it does not use.
     if order is None or order in after.ordered_by:
@@ -91,4 +88,4 @@ def _changes(one: BuiltSubscriber, here: Broker, there: Broker) -> Changes:
     elif "transactions" in changed:
         lost = "lost: a crash between the handler's commit and the end of its message would do the work twice"
         changed["transactions"] = (changed["transactions"][0], lost)
-    return tuple((what, now, then) for what, (now, then) in changed.items())
+    return tuple((what, *words) for what, words in changed.items())

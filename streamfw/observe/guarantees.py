@@ -1,10 +1,12 @@
-"""Describes in plain words what a broker's capabilities mean for a subscriber."""
+"""Describes in plain words what the promises and a broker's capabilities mean for a subscriber."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from streamfw.broker import Capabilities
+from streamfw.broker import Capabilities, Subscription
+
+from .promises import PROMISES, Facts, exceptions
 
 __all__ = ["guarantees"]
 
@@ -15,25 +17,21 @@ _SETTLEMENT = {
     "was done beyond the committed position is done again",
     "sent": "sent: an outcome is on its way when it is settled; if the connection breaks then, the message comes again",
 }
-_AT_MOST_ONCE = (
-    "at most once: each connected process gets every message, and a crash or a broken connection loses messages; "
-    "Tracked makes it at least once"
-)
+_OF_ANY_BROKER = ("delivery", "requests", "first publish")  # the capabilities alone decide these promises
 
 
-def guarantees(capabilities: Capabilities, in_memory: bool = False) -> Sequence[tuple[str, str]]:
-    """Return the guarantees for a subscription, as pairs of a subject and a sentence. `in_memory`: its messages live in
-    the process."""
-    survives = (
-        "at least once while the process lives; messages are in memory and die with it"
-        if in_memory
-        else "at least once: a message whose handler did not finish is delivered again, also after a crash"
-    )
+def guarantees(
+    capabilities: Capabilities, in_memory: bool = False, subscription: Subscription | None = None, url: str = ""
+) -> Sequence[tuple[str, str]]:
+    """Return the guarantees for a subscription at the broker `url`, as pairs of a subject and a sentence. `in_memory`:
+    its messages live in the process."""
+    facts = Facts("memory://" if in_memory else url, subscription or Subscription(""), capabilities)
+    promises = PROMISES | {name: f"exception: {reason}" for name, reason in exceptions(facts).items()}
     settlement = "at once, in memory" if in_memory else _SETTLEMENT[capabilities.settlement]
     return (
-        ("delivery", _AT_MOST_ONCE if capabilities.at_most_once else survives),
+        *((name, words) for name, words in promises.items() if facts.broker or name in _OF_ANY_BROKER),
         ("settlement", "none: the broker expects no answer" if capabilities.at_most_once else settlement),
-        ("retries", _retries(capabilities)),
+        ("retries", _retries(capabilities, facts.ordered)),
         ("delays", _delays(capabilities.delay)),
         ("attempts", _attempts(capabilities, in_memory)),
         (
@@ -48,13 +46,6 @@ def guarantees(capabilities: Capabilities, in_memory: bool = False) -> Sequence[
             "yes: with transactional=True the handler's writes and the end of its message are one"
             if capabilities.transactions
             else "none",
-        ),
-        ("requests", "request() returns the handler's reply" if capabilities.replies else "none: request() is refused"),
-        (
-            "first publish",
-            "what is published before any group subscribed is kept for the first one"
-            if capabilities.kept
-            else "what is published before any group subscribed is refused (Unroutable)",
         ),
         (
             "largest body",
@@ -76,11 +67,13 @@ def _attempts(capabilities: Capabilities, in_memory: bool) -> str:
     return "counted in this process: a crash starts the count again"
 
 
-def _retries(capabilities: Capabilities) -> str:
+def _retries(capabilities: Capabilities, ordered: bool) -> str:
     given_back = "given back to the broker: any process of the group may do the next attempt"
-    kept = "kept in this process for their pause; a crash meanwhile makes them come at once"
+    kept = "kept in this process for their pause"
     if capabilities.at_most_once:
-        return "kept in this process for their pause; a stop or a crash meanwhile ends them"
+        return f"{kept}; a stop or a crash meanwhile ends them"
+    if ordered and not capabilities.overtaking:
+        return kept
     if capabilities.retry and capabilities.retry_after > 0:
         return f"from pauses of {capabilities.retry_after:g} s on {given_back}; shorter ones are {kept}"
     return given_back if capabilities.retry else kept

@@ -1,6 +1,6 @@
 """The promises that every broker keeps, and the one list of exceptions.
 
-``tests/guarantees`` checks each promise on every form, and that each exception is real. ``streamfw check`` and
+``tests/guarantees`` checks each promise on every form, and that the exceptions are real. ``streamfw check`` and
 ``docs/brokers.md`` are rendered from this module.
 """
 
@@ -9,139 +9,188 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from streamfw.broker import Broker, Capabilities, Subscription
+from streamfw.broker import Capabilities, Subscription
 
 __all__ = ["EXCEPTIONS", "PROMISES", "Facts", "exceptions"]
 
 PROMISES: Final = {
-    "at least once": "a message whose handler did not finish is delivered again, also after a crash",
+    "delivery": "at least once: a message whose handler did not finish is delivered again, also after a crash",
     "no repeats": "an orderly stop or a new process repeats no finished message",
-    "crash counts": "the count of attempts survives a crash, and the crash counts as one",
-    "killer ends": "with attempts=, a message that kills its process becomes a dead letter",
+    "crash counts": "a crash counts as an attempt of the messages in work",
+    "killer ends": "with attempts=, a message that kills its process becomes a dead letter, and no other does",
     "pause lasts": "the pause of a retry outlasts an orderly stop, and a move to another process",
     "count lasts": "the count of attempts outlasts an orderly stop, and a move to another process",
-    "any backlog": "other keys pass a waiting key, however long its backlog is",
+    "waiting key": "a key that waits for a retry or a limit holds back no other key",
+    "any backlog": "other keys pass a key that waits for a retry, however long its backlog is",
     "processes share": "all processes of a group work at the same time",
     "free process": "a free process gets the messages that wait behind a slow handler",
     "groups": "every group gets every message",
-    "early messages": "messages from before the first start reach every group of the first app",
-    "replies": "request() returns the handler's reply",
+    "first publish": "what is published before any group subscribed is kept for the groups of the first app",
+    "requests": "request() returns the handler's reply",
 }
+_TESTED: Final = ("memory", "sqlite", "postgres", "mysql", "mariadb", "kafka", "amqp", "redis")
 
 
 class Facts(NamedTuple):
-    """What decides the exceptions of a subscriber.
+    """What decides the exceptions of a subscriber. The core imports no broker, so it goes by `url` and class names."""
 
-    - `broker`: the scheme of its broker's address, such as ``amqp``.
-    - `source`: the class name of its source object, or ``str`` for a plain name.
-    """
-
-    broker: str
-    source: str
-    ordered: bool
+    url: str
+    subscription: Subscription
     can: Capabilities
-    locks_without_lease: bool = False
 
-    @classmethod
-    def of(cls, broker: Broker, subscription: Subscription, capabilities: Capabilities) -> Facts:
-        """Return the facts of a subscription."""
-        source = type(subscription.name if subscription.source is None else subscription.source).__name__
-        locks = capabilities.settlement == "grouped" and getattr(subscription.source, "leased_until", "") is None
-        return cls(broker.address().partition(":")[0], source, subscription.ordered_by is not None, capabilities, locks)
+    @property
+    def broker(self) -> str | None:
+        """The kind of broker, such as ``amqp``. None for a broker of another package."""
+        return next((scheme for scheme in _TESTED if self.url.startswith(scheme)), None)
+
+    @property
+    def ordered(self) -> bool:
+        """The subscriber has ``ordered_by=``."""
+        return self.subscription.ordered_by is not None
+
+    def reads(self, *classes: str) -> bool:
+        """Return whether the source object is of one of these classes. A plain name is a ``str``."""
+        source = self.subscription.source
+        return any(one.__name__ in classes for one in type("" if source is None else source).__mro__)
+
+    def lacks(self, role: str) -> bool:
+        """Return whether the source is a service's table without this."""
+        return self.reads("QueueTable") and not getattr(self.subscription.source, role)
 
     @property
     def one_position(self) -> bool:
         """The group stores one position, and nothing about single messages."""
-        return self.source in ("Stream", "Wal", "WalMessages")
+        return self.reads("Stream", "LogSource")
 
     @property
     def consumer_group(self) -> bool:
         """Kafka divides the partitions among the processes."""
-        return self.broker == "kafka" and self.source != "Shared"
+        return self.broker == "kafka" and not self.reads("Shared")
 
     @property
     def one_reader(self) -> bool:
         """One process of the group reads at a time."""
-        return self.one_position or (self.ordered and self.broker in ("amqp", "redis"))
+        single = getattr(self.subscription.source, "single_active", False)
+        return self.one_position or single or (self.ordered and self.broker in ("amqp", "redis"))
+
+    @property
+    def owns_keys(self) -> bool:
+        """Postgres divides the keys among the processes."""
+        by_key = self.ordered or (self.subscription.permits is not None and self.subscription.permits.by_key)
+        return self.broker == "postgres" and self.reads("str", "Queue") and "key" in self.can.limits and by_key
 
 
-class Exempt(NamedTuple):
-    """An exception: the promises that do not hold, where, and what happens instead and why."""
+class Exemption(NamedTuple):
+    """An exception: the promises that do not hold, where, and what happens instead.
+
+    The manual lists the forms for which it `applies`, or `where` if an option decides.
+    """
 
     promises: tuple[str, ...]
     applies: Callable[[Facts], bool]
     reason: str
+    where: str = ""
 
 
+# The first one that applies to a promise gives its reason.
 EXCEPTIONS: Final = (
-    Exempt(
-        ("at least once", "crash counts", "killer ends"),
+    Exemption(
+        ("delivery", "crash counts", "killer ends"),
         lambda it: it.broker == "memory",
-        "messages are in memory and die with the process",
+        "at least once while the process lives; messages are in memory and die with it",
     ),
-    Exempt(
-        ("no repeats",),
+    Exemption(
+        ("delivery", "crash counts", "killer ends", "pause lasts", "count lasts", "free process"),
+        lambda it: it.can.at_most_once,
+        "at most once: each connected process gets every message, and a stop, a crash or a broken connection loses "
+        "messages; Tracked makes it at least once",
+    ),
+    Exemption(
+        ("no repeats", "pause lasts", "count lasts"),
         lambda it: it.one_position,
-        "the group stores one position, so a stop repeats what finished behind an unfinished message",
+        "the group stores one position, so after a stop a waiting retry comes at once, as attempt 1, and what "
+        "finished behind it is repeated",
     ),
-    Exempt(
-        ("pause lasts", "count lasts"),
-        lambda it: it.one_position,
-        "the group stores nothing about single messages, so after a stop a retry comes at once, as attempt 1",
-    ),
-    Exempt(
+    Exemption(
         ("crash counts", "killer ends"),
         lambda it: it.can.attempts == "process",
         "nothing records a delivery, so a crash is not counted, and a message that kills its process comes for ever",
     ),
-    Exempt(
+    Exemption(
         ("crash counts",),
         lambda it: it.consumer_group,
         "the first crash is not counted, because that would cost a commit per message",
     ),
-    Exempt(
+    Exemption(
+        ("pause lasts",),
+        lambda it: it.lacks("stores_pauses"),
+        "without a column for due=, only its process knows a pause",
+        "own tables",
+    ),
+    Exemption(
+        ("count lasts",),
+        lambda it: it.lacks("attempts"),
+        "without a column for attempts=, each process counts by itself",
+        "own tables",
+    ),
+    Exemption(
+        ("waiting key", "any backlog"),
+        lambda it: it.subscription.ordered_by == "partition" or (it.consumer_group and it.subscription.transactional),
+        "a partition is handled in one sequence, so a waiting message holds back all later ones",
+        '`ordered_by="partition"`; Kafka with `transactional=True`',
+    ),
+    Exemption(
         ("any backlog",),
         lambda it: it.ordered and (it.one_reader or it.consumer_group),
-        "the server delivers in one sequence, so other keys pass only held= messages; then health fails and names "
-        "the key",
+        "the server delivers in one sequence, so other keys pass held= messages; beyond that, health fails and "
+        "names the key",
     ),
-    Exempt(
+    Exemption(
         ("processes share", "free process"),
         lambda it: it.one_reader,
-        "one process reads at a time and the others stand by, because the server cannot divide the keys",
+        "one process reads at a time and the others stand by, because the server cannot divide the keys; a Wal has "
+        "one reader per shard",
     ),
-    Exempt(
+    Exemption(
         ("free process",),
         lambda it: it.consumer_group,
-        "a partition belongs to one process, and its messages wait for that one; Shared lifts this",
+        "a partition belongs to one process, and its messages wait for that one; Shared has no owners",
     ),
-    Exempt(
+    Exemption(
         ("free process",),
-        lambda it: it.broker == "postgres" and it.source in ("str", "Queue") and it.ordered and "key" in it.can.limits,
-        "each key belongs to one process, and its messages wait for that one; form='advisory' and Shared lift this",
+        lambda it: it.owns_keys,
+        "with an order or a limit by key, a key belongs to one process, and its messages wait for that one",
     ),
-    Exempt(
+    Exemption(
         ("free process",),
-        lambda it: it.locks_without_lease,
-        "rows stay locked until the slowest one of their claim ends; a column for leased_until= lifts this",
+        lambda it: it.can.settlement == "grouped" and it.lacks("leased_until"),
+        "without a column for leased_until=, rows stay locked until the slowest one of their claim ends",
     ),
-    Exempt(("groups",), lambda it: it.source == "QueueTable", "a row exists once, so all subscribers share the rows"),
-    Exempt(
-        ("early messages",),
-        lambda it: it.source in ("Wal", "WalMessages"),
-        "a slot begins when it is created; snapshot=True delivers the rows that exist",
+    Exemption(("groups",), lambda it: it.reads("QueueTable"), "a row exists once, so all subscribers share the rows"),
+    Exemption(
+        ("groups",),
+        lambda it: it.reads("RabbitQueue"),
+        "all subscribers of a queue share its messages, so give each group its own queue on one exchange",
+        "`RabbitQueue`",
     ),
-    Exempt(
-        ("early messages",),
+    Exemption(
+        ("first publish",),
+        lambda it: it.reads("LogSource"),
+        "a slot begins when it is created; Wal(.., snapshot=True) delivers the rows that exist",
+    ),
+    Exemption(
+        ("first publish",),
         lambda it: not it.can.kept,
-        "the server keeps nothing without a queue, so the publisher gets Unroutable",
+        "what is published before any group subscribed is refused (Unroutable)",
     ),
-    Exempt(("replies",), lambda it: it.source in ("Wal", "WalMessages"), "the log has no address for a reply"),
+    Exemption(("requests",), lambda it: it.reads("LogSource"), "the write-ahead log has no address for a reply"),
+    Exemption(("requests",), lambda it: it.lacks("headers"), "request() needs a column for headers=", "own tables"),
+    Exemption(("requests",), lambda it: not it.can.replies, "the broker has no replies, so request() is refused"),
 )
 
 
 def exceptions(facts: Facts) -> dict[str, str]:
-    """Return the promises that do not hold for a subscriber, each with the first reason."""
+    """Return the promises that do not hold for a subscriber, each with its reason."""
     found: dict[str, str] = {}
     for one in EXCEPTIONS:
         if one.applies(facts):

@@ -33,7 +33,7 @@ class SubscriberSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     """One subscriber.
 
     - `handler`: the handler's name. `where`: the same with what it subscribes to, as errors name it.
-    - `subscription`, `capabilities`: as the broker got and gave them.
+    - `subscription`, `capabilities`: as the broker got and gave them. `scheme`: that of the broker's URL.
     - `running`: whether it has a source. Without one, there are no counters, gauges or handlers.
     - `paused`: it was stopped by `App.pause`. `schedule`: for periodic work, when it is due, in words.
     - `counters`: what it has counted since the start, for example ``acked``. `gauges`: current values, for example
@@ -47,6 +47,7 @@ class SubscriberSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     subscription: Subscription
     capabilities: Capabilities
     in_memory: bool = False
+    scheme: str = ""
     running: bool = False
     paused: bool = False
     schedule: str | None = None
@@ -60,7 +61,7 @@ class SubscriberSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def guarantees(self) -> Sequence[tuple[str, str]]:
         """What the broker guarantees to this subscriber, as pairs of a subject and a sentence."""
-        return guarantees(self.capabilities, self.in_memory)
+        return guarantees(self.capabilities, self.in_memory, self.subscription, self.scheme)
 
 
 class BrokerSnapshot(msgspec.Struct, frozen=True, kw_only=True):

@@ -35,8 +35,4 @@ def table_guarantees(table: QueueTable, subscription: Subscription) -> Iterator[
         yield "dead letters", f"copied to {subscription.dead_letter} with the whole row, and {finished}, in one step"
     if table.due is None:
         yield "delays", "no delayed publishing, because there is no column for due="
-    if not table.stores_pauses:
-        yield "retries", "only this process knows their pause, because there is no column for due="
-    if table.headers is None:
-        yield "requests", "none: request() needs a column for headers="
     yield "first publish", "rows wait in the table until a subscriber takes them"

@@ -72,7 +72,7 @@ def assert_refused(app, *words):
 def facts_of(plan):
     built = Service(plan, None).app.build()
     subscriber = built.subscribers[0]
-    return Facts.of(built.brokers["default"], subscriber.subscription, subscriber.capabilities)
+    return Facts(built.brokers["default"].url, subscriber.subscription, subscriber.capabilities)
 
 
 class Process:

@@ -100,9 +100,9 @@ def _postgres(url, **options):
     return streamfw_postgres.PostgresBroker(url, **_PATIENT, **options)
 
 
-def _own_table(form):
-    until = "leased_until" if form == "lease" else None
-    return lambda site, *_: QueueTable("job", id="id", name=site.name, form=form, leased_until=until, **_ROLES)
+def _own_table(form, **roles):
+    roles = {**_ROLES, "leased_until": "leased_until" if form == "lease" else None, **roles}
+    return lambda site, *_: QueueTable("job", id="id", name=site.name, form=form, **roles)
 
 
 def _classic(site, group, lease):
@@ -121,6 +121,7 @@ FORMS = {
     "memory": Form("memory"),
     "sqlite_lease": Form("sqlite"),
     "sqlite_own": Form("sqlite", _own_table("lease")),
+    "sqlite_own_no_due": Form("sqlite", _own_table("lease", due=None)),
     **{f"postgres_{form}": Form("postgres", options={"form": form}) for form in ("lease", "rowlock", "advisory")},
     "postgres_fair": Form("postgres", lambda site, *_: streamfw_postgres.Queue(site.name, fair=True)),
     **{f"postgres_own_{form}": Form("postgres", _own_table(form)) for form in ("lease", "rowlock", "advisory")},

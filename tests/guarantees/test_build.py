@@ -3,7 +3,7 @@
 import pytest
 
 from streamfw import Publisher
-from streamfw.observe.promises import EXCEPTIONS, PROMISES
+from streamfw.observe.promises import EXCEPTIONS, PROMISES, exceptions
 
 from . import test_crashes, test_order, test_outcomes, test_sharing, test_waiting  # noqa: F401, they fill SLICE
 from .cell import ALL, CELLS, SLICE, assert_refused, facts_of, plan_of, refusal
@@ -28,8 +28,16 @@ def test_the_slice_has_every_form():
     assert {name.partition("-")[0] for name in SLICE} == FORMS.keys()
 
 
-def test_every_exception_names_promises_and_has_a_cell():
-    facts = [facts_of(plan_of(name, attempts=3)) for name in CELLS]
-    for exception in EXCEPTIONS:
-        assert set(exception.promises) <= PROMISES.keys()
-        assert any(map(exception.applies, facts)), exception.reason
+def test_every_exception_names_promises():
+    assert {promise for exception in EXCEPTIONS for promise in exception.promises} <= PROMISES.keys()
+
+
+@pytest.mark.parametrize("name", CELLS)
+def test_a_subscriber_is_told_its_own_exceptions(name):
+    plan = plan_of(name, attempts=3)
+    app = Service(plan, None).app
+    app.build()
+    (subscriber,) = app.snapshot().subscribers
+    told = dict(subscriber.guarantees)
+    assert {promise for promise in PROMISES if told[promise] != PROMISES[promise]} == exceptions(facts_of(plan)).keys()
+    assert name.endswith("-none") or "given back" not in told["retries"]

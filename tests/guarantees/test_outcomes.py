@@ -92,7 +92,7 @@ async def test_a_request_gets_its_own_reply(cell):
         return cell.client.request(cell.name_of_source, item, int, key=item.key, timeout=timeout)
 
     unanswered = cell.item("key", "drop")
-    if cell.keeps("replies"):
+    if cell.keeps("requests"):
         items = [cell.item("retried", "fail pass"), *cell.items(10)]
         assert await asyncio.gather(*map(ask, items)) == [item.number for item in items]
     else:

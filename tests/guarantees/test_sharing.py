@@ -72,7 +72,7 @@ async def test_each_group_gets_its_messages_and_only_those(cell):
 @cells("redis-none mysql_rowlock-none")
 async def test_early_messages_reach_every_group_of_the_first_app(cell):
     groups = (MAIN,) if cell.refuses("groups", groups=GROUPS) else GROUPS
-    if not cell.keeps("early messages") and cell.form != "postgres_wal":
+    if not cell.keeps("first publish") and cell.form != "postgres_wal":
         with pytest.raises(Unroutable):
             await cell.publish(cell.item("early"))
         return
@@ -82,7 +82,7 @@ async def test_early_messages_reach_every_group_of_the_first_app(cell):
     for group in groups:
         await cell.until_handled(later, group)
     await cell.judge_soon(
-        "early messages", "each group has them", lambda: all(cell.has_handled(early, group) for group in groups)
+        "first publish", "each group has them", lambda: all(cell.has_handled(early, group) for group in groups)
     )
 
 

@@ -72,7 +72,7 @@ async def replace(cell, member, how, **options):
 HOW = pytest.mark.parametrize("how", ["restart", pytest.param("move", marks=pytest.mark.soak)])
 
 
-@cells("kafka_plain-none postgres_fair-key")
+@cells("kafka_plain-none postgres_fair-key sqlite_own_no_due-none")
 @HOW
 async def test_a_pause_outlasts_its_process(cell, how):
     member = await cell.start(attempts=3)

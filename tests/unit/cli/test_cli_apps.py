@@ -233,7 +233,9 @@ def test_check_shows_the_subscribers(run: Run, module: str) -> None:
 
 def test_check_says_what_is_guaranteed(run: Run, module: str) -> None:
     text = run("check", f"{module}:app")[1]
-    assert "Guarantees on memory:// for ship, bill" in text
+    of_ordered, of_unordered = text.split("Guarantees on memory:// for ")[1:]
+    assert of_ordered.startswith("ship\n") and ["retries", "kept in this process for their pause"] in rows(of_ordered)
+    assert of_unordered.startswith("bill\n") and "given back to the broker" in of_unordered
     assert "messages are in memory and die with it" in text
     assert "over all processes of a group, by key" in text
     assert "16,777,216 bytes" in text
