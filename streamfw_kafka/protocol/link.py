@@ -6,6 +6,8 @@
 - Above a quota, the server answers with ``throttle_time_ms`` and reads nothing from that connection for so long
   (KIP-219). A link sends nothing meanwhile, and that time does not count for the timeout of a request.
 - The server closes a connection without a word if a request is too large. A link splits such produce requests.
+- The server answers the requests of a connection in order. A link closes itself if it hears nothing for the oldest one,
+  also if that caller has given up. Only a fetch or a join may take longer than the timeout, because the server waits.
 """
 
 from __future__ import annotations
@@ -38,6 +40,8 @@ _SOONEST: Final = 1.0  # seconds; the server refuses a second re-authentication 
 _RECENT: Final = 10.0  # seconds after which a failed login that was not repeated no longer matters
 _REMIND: Final = 60.0  # seconds between two warnings about a quota
 _PER_BATCH: Final = 16  # bytes of a produce request around a batch, besides the topic's name
+_FETCH, _JOIN, _SYNC = 1, 11, 14  # API keys
+_LATE_JOIN: Final = 5.0  # seconds that a rebalance may take beyond `rebalance_timeout`
 
 
 def quota_text(seconds: float) -> str:
@@ -111,7 +115,9 @@ class Link(AIOKafkaConnection):  # type: ignore[misc, unused-ignore]  # no types
         self._connector, self._timeout = connector, timeout
         self._settings = settings = connector.settings
         self._muted_until, self._renew_at = 0.0, math.inf
-        self._limits: set[asyncio.Timeout] = set()  # of the requests under way
+        self._alarm: asyncio.TimerHandle | None = None
+        self._silent_since = 0.0
+        self._received = 0  # bytes of an incomplete response at the last check
         self._turn = asyncio.Lock()
         self._queued = 0  # requests that wait in `ready`; later ones must not overtake them
         super().__init__(
@@ -187,19 +193,47 @@ class Link(AIOKafkaConnection):  # type: ignore[misc, unused-ignore]  # no types
         return self._answer(super().send(request))
 
     async def _answer(self, waiting: Awaitable[object]) -> Any:
-        async with asyncio.timeout(self._timeout) as limit:
-            self._limits.add(limit)
-            try:
-                response = await waiting
-            finally:
-                self._limits.discard(limit)
+        if len(self._requests) == 1:
+            self._silent_since = time.monotonic()
+        if self._alarm is None:
+            self._alarm = self._loop.call_later(self._timeout, self._check_silence)
+        response = await waiting
         if (pause := getattr(response, "throttle_time_ms", 0) / 1000) > 0:
             self._muted_until = time.monotonic() + pause
             self._connector.warn_of_quota(pause)
-            for other in self._limits:
-                if not other.expired():
-                    other.reschedule(self._loop.time() + pause + self._timeout)
         return response
+
+    def _check_silence(self) -> None:
+        """Close the link if its oldest request is overdue. All requests under way then raise `TimeoutError`."""
+        self._alarm = None
+        if not self._requests:
+            return
+        now, received = time.monotonic(), len(self._reader._buffer)
+        if received and received != self._received:  # a large response on a slow network
+            self._silent_since = now
+        self._received = received
+        since = max(self._silent_since, self._last_action, self._muted_until)
+        left = since + self._server_wait(self._requests[0][1]) + self._timeout - now
+        if left > 0:
+            self._alarm = self._loop.call_later(min(left, self._timeout), self._check_silence)
+            return
+        for _, _, response in self._requests:
+            if not response.done():
+                response.set_exception(TimeoutError())
+        self.close(CloseReason.CONNECTION_TIMEOUT)
+
+    def _server_wait(self, request: Any) -> float:
+        """Return the seconds that the server may wait before it answers. A SASL token has no request."""
+        kind = None if request is None else request.API_KEY
+        if kind == _FETCH:
+            return float(request.max_wait_time / 1000)
+        return self._settings.rebalance_timeout + _LATE_JOIN if kind in (_JOIN, _SYNC) else 0.0
+
+    def close(self, reason: CloseReason | None = None, exc: BaseException | None = None) -> Any:
+        """Close the connection. Return a future for its end."""
+        if self._alarm is not None:
+            self._alarm.cancel()
+        return super().close(reason, exc)
 
 
 def _split(request: ProduceRequest, most: int) -> list[ProduceRequest]:

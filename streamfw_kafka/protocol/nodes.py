@@ -180,11 +180,7 @@ class Nodes:
     @staticmethod
     async def sent(connection: Link, request: Any) -> Any:
         """Send a request and return the response, within `request_timeout`. Raises one of `DRIVER_ERRORS`."""
-        try:
-            return await connection.send(request)
-        except TimeoutError:
-            connection.close(reason=CloseReason.CONNECTION_TIMEOUT)
-            raise
+        return await connection.send(request)
 
     async def ask(self, request: Any, what: str, *, node: int | None = None, use: str = "asking") -> Any:
         """Send a request to a node (None: to any) and return the response. Takes at most `connect_timeout` plus

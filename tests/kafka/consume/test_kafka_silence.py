@@ -1,0 +1,44 @@
+"""A subscriber replaces connections that have gone silent, within `request_timeout`."""
+
+import pytest
+from aiokafka.protocol.fetch import FetchRequest
+from aiokafka.protocol.group import HeartbeatRequest, JoinGroupRequest, SyncGroupRequest
+
+from streamfw import subscriber
+from streamfw_kafka import Topic
+from tests.helpers import eventually
+from tests.kafka.kafka_apps import all_committed, app_of, fill, filled, numbers, source_of
+from tests.kafka.kafka_kit import desk
+
+
+@pytest.mark.parametrize("partitions", [None, [0]], ids=["group", "without heartbeats"])
+async def test_silent_connections_are_replaced(kafka, partitions):
+    name, seen = await filled(kafka, 1, 1), []
+
+    @subscriber(Topic(name, partitions=partitions))
+    async def handle(number: int) -> None:
+        seen.append(number)
+
+    limits = {"request_timeout": 1.5, "commit_timeout": 1.0, "rebalance_timeout": 600}
+    async with app_of(kafka, handle, name=name, **limits).running() as app:
+        await all_committed(kafka, name, name)
+        links = list(source_of(app).group.consumer._client._conns.values())
+        for link in links:
+            link._writer.transport.pause_reading()
+        await fill(kafka, name, numbers([1]))
+        await eventually(lambda: 1 in seen and not any(link.connected() for link in links))
+        await all_committed(kafka, name, name)
+    assert len(links) == 2
+
+
+async def test_the_server_may_wait_with_a_join_and_a_fetch(kafka):
+    async with desk(kafka.url, request_timeout=10, rebalance_timeout=600) as it:
+        await it.cluster.names()
+        link = await it.cluster.nodes._somebody("asking")
+        requests = [
+            HeartbeatRequest("g", 1, "m"),
+            FetchRequest(30_000, 1, 1000, 0, []),
+            JoinGroupRequest("g", 1, 1, "m", None, "consumer", []),
+            SyncGroupRequest("g", 1, "m", None, []),
+        ]
+        assert [link._server_wait(one.prepare(link._versions)) for one in requests] == [0, 30, 605, 605]
