@@ -140,11 +140,12 @@ class LogReader:
         """Note that workers have taken so many changes, of so many bytes."""
         self._waiting -= count
         self._waiting_bytes -= size
-        if self._has_room:
+        if self.has_room:
             self._room.set()
 
     @property
-    def _has_room(self) -> bool:
+    def has_room(self) -> bool:
+        """Whether more changes may wait for the workers."""
         return self._waiting < _ROOM and self._waiting_bytes < self._limit
 
     def settle(self, numbers: list[int]) -> None:
@@ -357,7 +358,7 @@ class LogReader:
                 raise stream.error
             await stream.arrived.wait()
             return
-        if needs_room and not (self._has_room and self.complete) and stream.error is None:
+        if needs_room and not (self.has_room and self.complete) and stream.error is None:
             await self._room.wait_for(1.0)
             return
         self._distributing = True

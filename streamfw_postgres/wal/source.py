@@ -53,7 +53,7 @@ class WalSource(Source, Followable):
 
     async def fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
         """See `Source.fetch`."""
-        while self._stopped or not self._queue or self._is_early or self._must_wait(self._queue[0]):
+        while self._stopped or self._is_early or not (taken := self._take(min(limit, self._due or limit), max_bytes)):
             if self._closed:
                 raise BrokerClosed(f"the source of {self.subscription!r} was closed")
             if self._stopped:
@@ -69,7 +69,6 @@ class WalSource(Source, Followable):
                 self._arrived.clear()
                 await self._arrived.wait()
         self._busy_since = self._busy_since or time.monotonic()
-        taken = self._take(min(limit, self._due or limit), max_bytes)
         self._due = max(0, self._due - len(taken))
         return taken
 
@@ -79,20 +78,10 @@ class WalSource(Source, Followable):
         return self.feeds[0].following and not self._due
 
     def _take(self, limit: int, max_bytes: int) -> list[WalDelivery]:
-        """Take changes from the queue. Stops at one that must wait."""
-        taken: list[WalDelivery] = []
-        size, queue, crossing = 0, self._queue, self._crossing
-        while queue and len(taken) < limit:
-            change = queue[0]
-            size += change.size
-            if taken and size > max_bytes:
-                break
-            if crossing or change.crosses is not None:
-                if self._must_wait(change, taken):
-                    break
-                if change.crosses is not None:
-                    crossing.append(change)
-            taken.append(queue.popleft())
+        """Take the next changes from the queue, and note them as open."""
+        taken = self._next_changes(limit, max_bytes)
+        if not taken:
+            return taken
         if len(self.feeds) > 1:
             for change in taken:
                 change.turn = self._turn = self._turn + 1
@@ -103,16 +92,52 @@ class WalSource(Source, Followable):
         self._note_oldest()
         return taken
 
-    def _must_wait(self, change: WalDelivery, taken: Sequence[WalDelivery] = ()) -> bool:
-        """Return whether a change could overtake another one. The pump keeps only the order within each lane."""
-        if self._crossing and not taken:
-            self._crossing[:] = filter(self._is_open, self._crossing)
-        other = change.crosses
-        if any(one.crosses in (True, change.key, other) for one in self._crossing):
-            return True
-        if other is None:
-            return False
-        return any(other is True or one.key == other for one in chain(self.feeds[change.shard].open.values(), taken))
+    def _next_changes(self, limit: int, max_bytes: int) -> list[WalDelivery]:
+        """Remove and return the changes that overtake no other one. The pump keeps only the order within each lane, so
+        a truncate or a change of a row's key waits here. Other keys pass the latter while the pump has waiting
+        changes, because that may take long."""
+        pump, queue = self.subscription.pump, self._queue
+        self._crossing[:] = filter(self._is_open, self._crossing)
+        blocked: set[str | bool | None] = {one.crosses for one in self._crossing}  # True: all keys
+        busy: set[tuple[int, str | None]] | None = None  # the shards and keys of open changes, once they are needed
+        taken: list[WalDelivery] = []
+        passed: list[WalDelivery] = []
+        size, stands = 0, False
+        while queue and len(taken) < limit:
+            change = queue[0]
+            other = change.crosses
+            if blocked or other is not None:
+                if stands := True in blocked or (other is True and bool(taken or self.feeds[change.shard].open)):
+                    break
+                if busy is None:
+                    opened = chain(taken, *(feed.open.values() for feed in self.feeds))
+                    busy = {(one.shard, one.key) for one in opened}
+                keys = {change.key} if other is None else {change.key, other}
+                if not blocked.isdisjoint(keys) or (other is not None and (change.shard, other) in busy):
+                    if not pump.held[0] or self.feeds[0].following:
+                        break
+                    blocked |= keys
+                    passed.append(queue.popleft())
+                    continue
+                if stands := other is True and bool(passed):
+                    break
+                busy.add((change.shard, change.key))
+            size += change.size
+            if taken and size > max_bytes:
+                break
+            if other is not None:
+                self._crossing.append(change)
+                blocked.add(other)
+            taken.append(queue.popleft())
+        queue.extendleft(reversed(passed))
+        stands = stands or (bool(passed) and not taken and not all(reader.has_room for reader in self.readers))
+        pump.crowded("a truncate or a change of a row's key follows them" if stands else None)
+        return taken
+
+    def note_attempt(self, delivery: Delivery) -> None:
+        """See `Source.note_attempt`. A slot has no place for it, but other keys may now pass those that wait here."""
+        if self._queue:
+            self._arrived.set()
 
     def _is_open(self, change: WalDelivery) -> bool:
         return change.number in self.feeds[change.shard].open

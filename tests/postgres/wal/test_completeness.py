@@ -4,13 +4,13 @@ import asyncio
 
 import pytest
 
-from streamfw import Backoff, Message, subscriber
+from streamfw import Backoff, Message, Retry, subscriber
 from streamfw_postgres import Wal, WalMessages
 from streamfw_postgres.schema.migrations import Part, apply
 from streamfw_postgres.wal import copying
 from streamfw_postgres.wal.table_copies import COPIES
 from tests.faults.wal_shapes import LARGE
-from tests.helpers import eventually
+from tests.helpers import eventually, pumps_of
 
 from .kit import Order, app_of
 from .mirrors import Follower, caught_up, drop_slots, made, newest
@@ -157,6 +157,30 @@ async def test_a_change_of_several_keys_keeps_its_place(server, sql, statement, 
     await follower.run(sql, f"insert into orders values (1, 'a'); {statement}; insert into orders values (1, 'b')")
     assert [one.operation for one in follower.seen] == ["insert", name, "insert"]
     assert follower.seen[-1].after["item"] == "b"
+
+
+@newest
+async def test_other_rows_pass_a_waiting_row_whose_key_changes(server, sql):
+    seen, mended = [], asyncio.Event()
+
+    @subscriber(Wal("orders"), ordered_by="key")
+    async def handle(order: Order) -> None:
+        if order.item == "fails" and not mended.is_set():
+            raise Retry(0.05)
+        seen.append(order.item)
+
+    async with app_of(server, handle).running() as app:
+        await sql.execute(
+            "insert into orders values (1, 'fails'); update orders set id = 2, item = 'moved'; "
+            "update orders set item = 'behind'; insert into orders values (1, 'again'), (3, 'free')"
+        )
+        await eventually(lambda: seen)
+        await sql.execute("truncate orders; insert into orders values (4, 'last')")
+        await eventually(lambda: "a truncate" in pumps_of(app)[0].health().detail)
+        assert seen == ["free"]
+        mended.set()
+        await eventually(lambda: len(seen) == 6)
+    assert seen[1:3] == ["fails", "moved"] and seen[-1] == "last"
 
 
 @newest
