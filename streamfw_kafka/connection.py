@@ -16,7 +16,6 @@ from streamfw_kafka.admin.group_status import GroupStatus, lag_detail, read_stat
 from streamfw_kafka.admin.groups import Moved, forget_group, near_group, seek_group, withdraw
 from streamfw_kafka.admin.queues import read_queues, read_waiting
 from streamfw_kafka.consume.joining import GroupJoiner
-from streamfw_kafka.consume.recovery import Stage
 from streamfw_kafka.consume.replies import ReplySource
 from streamfw_kafka.consume.source import KafkaSource
 from streamfw_kafka.consume.transactions import Transactions
@@ -40,7 +39,6 @@ class KafkaConnection(Administration, Details, SharedTopics, Connection):
         self.cluster = Cluster(settings)
         self.publisher = KafkaPublisher(settings, self.cluster)
         self._sources: list[KafkaSource | ReplySource] = []
-        self._stage = Stage()
         self.closed = False
 
     async def begin(self) -> None:
@@ -71,11 +69,10 @@ class KafkaConnection(Administration, Details, SharedTopics, Connection):
 
     def _source_of(self, subscription: Subscription) -> KafkaSource | ReplySource:
         if _is_inbox(subscription.name, subscription.group):
-            self._stage.requests = True
             return ReplySource(self.cluster)
         transactions = self._transactions(subscription) if subscription.transactional else None
         joiner = GroupJoiner(subscription, self.settings, self.cluster, self.publisher.publish, transactions)
-        return KafkaSource(joiner, self._stage)
+        return KafkaSource(joiner)
 
     def _transactions(self, subscription: Subscription) -> Transactions:
         group = subscription.group

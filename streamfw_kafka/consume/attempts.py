@@ -1,6 +1,6 @@
 """The attempts of a partition's unfinished messages, stored in the text beside its committed offset.
 
-    v=2 at=5090 held=9f2c41d0 care=1 tried=eJyLjjbQMdQx1DGMjQUAEK0CuA==
+    v=2 at=5090 held=9f2c41d0 care=1 tried=eJyLjjbQMdQx0DGIjQUAEDgCtg== pause=17982836167:eJyLNjMwMIwFAAVFAYA=
 
 - ``v``: the version of the format. Version 1 had none of these words, and its readers skip them. Words of an unknown
   version are ignored.
@@ -10,27 +10,39 @@
 - ``care``: the messages from before a crash are not all finished yet; see `recovery`.
 - ``tried``: rows of JSON, compressed and in Base64. Each has the distance to the previous offset, the used attempts,
   the crashes during its handler, and its `State`.
+- ``pause``: the time of the last failure, and for each row how much later its retry is due (0: no pause). The unit is a
+  tenth of a second. It is a word of its own, because earlier readers of version 2 refuse longer rows.
+
+Times are those of the owner's wall clock. A next owner whose clock is behind waits no longer than the whole pause. If
+the text has no room for exact times, they are rounded up, so that many are equal. Then notes are left out.
 
 There is no I/O here.
 """
 
 from __future__ import annotations
 
+import math
+import time
 import zlib
 from base64 import b64decode, b64encode
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from enum import IntEnum
-from typing import Annotated, Final, NamedTuple
+from typing import Annotated, Final, NamedTuple, TypeVar
 
 import msgspec
 
-__all__ = ["GUILTY", "MOST_NOTES", "VERSION", "AttemptNotes", "Note", "State"]
+__all__ = ["GUILTY", "VERSION", "AttemptNotes", "Note", "State"]
 
 VERSION: Final = 2
 GUILTY: Final = 6
 """So many crashes prove that a message is their cause. One crash while it runs alone proves it too."""
-MOST_NOTES: Final = 2000
-_ROOM: Final = 1200  # characters
+_MOST_NOTES: Final = 10_000
+_ROOM: Final = 1280  # characters
+_TICKS: Final = 10  # per second
+_LONGEST: Final = 1e12  # seconds of a pause
+_PRECISIONS: Final = (62, 7, 4)  # bits of a pause: exact, and up to 1/64 or 1/8 longer
+
+T = TypeVar("T")
 
 
 class State(IntEnum):
@@ -42,11 +54,12 @@ class State(IntEnum):
 
 
 class Note(NamedTuple):
-    """The history of one message."""
+    """The history of one message. `due`: the end of its pause, in ticks since 1970."""
 
     used: int = 0
     crashes: int = 0
     state: State = State.WAITING
+    due: int = 0
 
     def after_crash(self) -> Note:
         """Return the note as it is after the death of its process."""
@@ -58,6 +71,7 @@ class Note(NamedTuple):
 
 _Count = Annotated[int, msgspec.Meta(ge=0, lt=2**62)]
 _ROWS: Final = msgspec.json.Decoder(list[tuple[_Count, _Count, _Count, State]])
+_PAUSES: Final = msgspec.json.Decoder(list[_Count])
 
 
 class AttemptNotes:
@@ -75,10 +89,11 @@ class AttemptNotes:
         if words.get("v") != str(VERSION) or words.get("at") != str(offset):
             words = {}
         crashed = words.get("held", holder) != holder
+        notes, self._failed_at = _notes_in(words, offset)
         self.by_offset = {
-            at: note.after_crash() if crashed else Note(note.used, note.crashes)
-            for at, note in _unpacked(words.get("tried", ""), offset).items()
+            at: note.after_crash() if crashed else note._replace(state=State.WAITING) for at, note in notes.items()
         }
+        self._written: tuple[object, str] = None, ""
         self.holder, self.held, self.armed = holder, bool(holder), not holder
         self.careful = self.held and (crashed or "care" in words)
         self.until: int | None = None
@@ -95,9 +110,18 @@ class AttemptNotes:
         """Return the number of crashes during the handler of a message."""
         return self.by_offset[offset].crashes if offset in self.by_offset else 0
 
-    def note(self, offset: int, attempt: int, state: State) -> None:
-        """Note the current or next attempt of a message."""
-        self.by_offset[offset] = Note(attempt - 1, self.crashes(offset), state)
+    def pause_left(self, offset: int) -> float:
+        """Return the seconds until the retry of a message is due."""
+        note = self.by_offset.get(offset)
+        return max(0.0, note.due / _TICKS - time.time()) if note is not None and note.due else 0.0
+
+    def note(self, offset: int, attempt: int, state: State, pause: float = 0.0) -> None:
+        """Note the current attempt of a message, or its next one and the seconds until then."""
+        due = 0
+        if pause:
+            now = time.time()
+            self._failed_at, due = int(now * _TICKS), math.ceil((now + min(pause, _LONGEST)) * _TICKS)
+        self.by_offset[offset] = Note(attempt - 1, self.crashes(offset), state, due)
         self.changes += 1
 
     def forget(self, offsets: Iterable[int]) -> None:
@@ -115,29 +139,64 @@ class AttemptNotes:
             text += " care=1"
         if not self.by_offset:
             return text
+        version = position, self.changes, len(self.by_offset)
+        if self._written[0] != version:
+            self._written = version, self._fitting_words(position)
+        return text + self._written[1]
+
+    def _fitting_words(self, position: int) -> str:
         notes = [(at, note) for at, note in self.by_offset.items() if at >= position and any(note)]
         notes.sort(key=lambda item: (-item[1].state, -item[1].crashes, item[0]))  # the last ones may have no room
-        del notes[MOST_NOTES:]
-        while len(packed := _packed(notes, position)) > _ROOM:
-            del notes[len(notes) * 3 // 4 :]
-        return f"{text} tried={packed}" if notes else text
+        del notes[_MOST_NOTES:]
+        while notes:
+            rising = sorted(notes)
+            tried = f" tried={_packed(_rows(rising, position))}"
+            for bits in _PRECISIONS:
+                pauses = [_rounded_pause(note.due, self._failed_at, bits) for _, note in rising]
+                words = f"{tried} pause={self._failed_at}:{_packed(pauses)}" if any(pauses) else tried
+                if len(words) <= _ROOM:
+                    return words
+            del notes[int(len(notes) * 0.95 * _ROOM / len(words)) :]
+        return ""
 
 
-def _packed(notes: Iterable[tuple[int, Note]], previous: int) -> str:
+def _rows(notes: Iterable[tuple[int, Note]], previous: int) -> list[tuple[int, int, int, State]]:
     rows = []
-    for offset, note in sorted(notes):
-        rows.append((offset - previous, *note))
+    for offset, note in notes:
+        rows.append((offset - previous, note.used, note.crashes, note.state))
         previous = offset
+    return rows
+
+
+def _rounded_pause(due: int, since: int, bits: int) -> int:
+    """Return the ticks until `due`. The time itself is rounded, so that the next owners do not add to it."""
+    if due <= since:
+        return 0
+    step = 1 << max(0, (due - since).bit_length() - bits)
+    return -(-due // step) * step - since
+
+
+def _packed(rows: Sequence[object]) -> str:
     return b64encode(zlib.compress(msgspec.json.encode(rows))).decode()
 
 
-def _unpacked(text: str, offset: int) -> dict[int, Note]:
+def _unpacked(text: str, decoder: msgspec.json.Decoder[list[T]]) -> list[T]:
     try:
-        rows = _ROWS.decode(zlib.decompress(b64decode(text, validate=True)))
+        return decoder.decode(zlib.decompress(b64decode(text, validate=True)))
     except (ValueError, zlib.error, msgspec.DecodeError):  # absent, or not written by us
-        return {}
+        return []
+
+
+def _notes_in(words: dict[str, str], offset: int) -> tuple[dict[int, Note], int]:
+    """Return the stored notes, and the time of the last failure, which is never in the future."""
+    rows = _unpacked(words.get("tried", ""), _ROWS)
+    stamp, _, packed = words.get("pause", "").partition(":")
+    pauses = _unpacked(packed, _PAUSES)
+    if len(pauses) != len(rows) or not (stamp.isdecimal() and len(stamp) < 19):
+        stamp, pauses = "0", [0] * len(rows)
+    since = min(int(stamp), int(time.time() * _TICKS))
     notes = {}
-    for distance, used, crashes, state in rows:
+    for (distance, used, crashes, state), pause in zip(rows, pauses, strict=True):
         offset += distance
-        notes[offset] = Note(used, crashes, state)
-    return notes
+        notes[offset] = Note(used, crashes, state, since + pause if pause else 0)
+    return notes, since

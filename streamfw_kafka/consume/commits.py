@@ -136,7 +136,7 @@ class Committer:
         except OffsetMetadataTooLargeError:
             log.warning(
                 "%r: the server keeps less text beside an offset than by default (offset.metadata.max.bytes): "
-                "after a crash, messages that are finished may be handled again, and attempts begin at 1",
+                "after a crash, messages that are finished may be handled again; attempts and pauses are forgotten",
                 self._subscription,
             )
             self.tells = False

@@ -32,7 +32,7 @@ __all__ = ["GroupJoiner"]
 
 log = logging.getLogger("streamfw.kafka")
 Publish = Callable[[Sequence[Outgoing]], Awaitable[Sequence[PublishError | None]]]
-DEFAULT_CLIENT_ID = Settings.__struct_defaults__[0]
+DEFAULTS = dict(zip(reversed(Settings.__struct_fields__), reversed(Settings.__struct_defaults__), strict=False))
 EARLIEST, LATEST = "earliest", "latest"
 
 
@@ -58,6 +58,16 @@ class GroupJoiner:
         self._known: set[str] = set()  # topics that the group had committed offsets for at that time
         self._thrown_out: list[float] = []
         self._holder = "" if subscription.attempts is None else os.urandom(4).hex()
+
+    def limits(self) -> tuple[int, int]:
+        """Return `open_limit` and `window_limit`. The defaults grow by the waiting messages, so that the subscriber's
+        ``held`` decides how many of those are passed over."""
+        opened, window = self.settings.open_limit, self.settings.window_limit
+        waiting, _ = self.subscription.pump.held
+        return (
+            opened + waiting if opened == DEFAULTS["open_limit"] else opened,
+            window + waiting if window == DEFAULTS["window_limit"] else window,
+        )
 
     async def join(self) -> Membership:
         """Connect and join. Returns when this member has its partitions. If the group is still busy after
@@ -105,10 +115,7 @@ class GroupJoiner:
 
     def _made(self) -> GroupConsumer:
         settings = self.settings
-        arguments = client_arguments(settings) | {
-            # A join is a request too, and takes as long as the slowest member needs.
-            "request_timeout_ms": round((settings.rebalance_timeout + 5) * 1000),
-        }
+        arguments = client_arguments(settings)
         return GroupConsumer(
             fresh_assignor(),
             client_id=self._client_id(),
@@ -127,7 +134,7 @@ class GroupJoiner:
         """Return the client id, which Kafka's tools show for each member. The default gets the process's name added. An
         id from the settings is kept, because quotas refer to it."""
         given, member = self.settings.client_id, self.subscription.member
-        return f"{given}-{member}" if member and given == DEFAULT_CLIENT_ID else given
+        return f"{given}-{member}" if member and given == DEFAULTS["client_id"] else given
 
     def _instance(self) -> str | None:
         """Return the name of a static member. Each subscriber of a process is a member of its own."""

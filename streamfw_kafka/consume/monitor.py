@@ -190,6 +190,7 @@ class SourceMonitor:
         self.clock += min(now - self._looked, 2 * EVERY)
         self._looked = now
         self._problems, self._details = [], []
+        self._subscription.pump.crowded(None)
         group = self._group
         if group.failure is not None:
             self._consumer.interrupt()  # repeated, because a new `getmany` may have started
@@ -283,7 +284,7 @@ class SourceMonitor:
             seen.answer, seen.end, seen.learned = answer, end, self.clock
         position = self._consumer.read_to(tp)
         position = part.mark.end if position is None else position
-        full = part.full(self._settings.open_limit, self._settings.window_limit)
+        full = part.full(*self._opening.limits())
         if position != seen.position or full or not self._fetching() or self._stands(part):
             seen.position = position
             seen.rest(self.clock)
@@ -328,6 +329,9 @@ class SourceMonitor:
             return
         said = f"{_named(tp)} is full behind offset {low} ({part.mark.open} open)"
         (self._problems if took > STALL else self._details).append(said)
+        pump = self._subscription.pump
+        if took and (part.notes.pause_left(low) or not pump.at_work()):
+            pump.crowded(f"{said}, by open_limit or window_limit")
         if took >= ASK and self._may_warn(seen):
             seen.warned = low, now
             self._unwarned[tp] = ""

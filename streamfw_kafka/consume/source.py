@@ -44,13 +44,13 @@ from streamfw_kafka.errors import translated
 from streamfw_kafka.protocol.group_consumer import NOTHING
 from streamfw_kafka.protocol.undecodable_headers import tolerate_undecodable_headers
 
-from .attempts import MOST_NOTES, State
+from .attempts import State
 from .damaged import DamagedPartitions
 from .joining import GroupJoiner
 from .membership import Membership, holds_back
 from .monitor import SourceMonitor
 from .partition import KafkaDelivery, OwnedPartition, maker_of
-from .recovery import Recovery, Stage
+from .recovery import MOST_AHEAD, Recovery
 from .retry_topic import LongPauseRewriter, RetryWriter, Waiting
 from .transactions import KafkaTransaction
 
@@ -72,8 +72,8 @@ class KafkaSource(Source):
 
     group: Membership
 
-    def __init__(self, opening: GroupJoiner, stage: Stage | None = None) -> None:
-        self._opening, self._stage = opening, stage or Stage()
+    def __init__(self, opening: GroupJoiner) -> None:
+        self._opening = opening
         self._subscription = subscription = opening.subscription
         self._settings = opening.settings
         bundled = subscription.batch is not None and not opening.topic.mixed_batches
@@ -97,7 +97,7 @@ class KafkaSource(Source):
             await self.group.commit()  # so that settled messages do not come again
         await self._leave()
         self.group = await self._opening.join()
-        self._recovery = Recovery(self._subscription, self.group, self._stage, lambda: self._stopped)
+        self._recovery = Recovery(self._subscription, self.group, lambda: self._stopped)
         self.group.consumer.make = self._deliveries
         try:
             self._require_open()  # it may have been closed during the join
@@ -136,22 +136,32 @@ class KafkaSource(Source):
                     self.group.raise_errors()
                 elif recovery.is_careful():
                     if found := await self._with_care(limit, max_bytes):
-                        return found
+                        return self._with_pauses(found)
                 elif found := self._from_before(limit, max_bytes) or await self._read(limit, max_bytes):
                     if not (recovery.must_wait() or recovery.is_careful()):  # a read may outlast a rebalance
-                        return found
+                        return self._with_pauses(found)
                     self._over.extendleft(reversed(found))
         finally:
             self._fetching = False
         self._require_open()
         return ()
 
+    def _with_pauses(self, found: list[KafkaDelivery]) -> list[KafkaDelivery]:
+        """Let deliveries wait for the rest of the pauses that began with a former owner."""
+        if any([part.notes.by_offset for part in self.group.parts.values()]):  # noqa: C419 - a list is faster
+            for delivery in found:
+                if seconds := delivery.part.notes.pause_left(delivery.offset):
+                    self._subscription.pump.postpone(delivery, seconds)
+        return found
+
     async def _with_care(self, limit: int, max_bytes: int) -> list[KafkaDelivery]:
         """Read ahead, and return the messages that may begin after a crash; see `recovery`."""
         queue, recovery = self._over, self._recovery
         queue.extend(self._waiting.due(time.time()))
-        if not queue or (len(queue) < MOST_NOTES and len(queue) * self._average < max_bytes):
-            queue.extend(await self._read(max(FEW, recovery.capacity), sys.maxsize, wait=not queue))
+        wanted = recovery.starved or len(queue) < MOST_AHEAD  # other keys may follow those that wait
+        if not queue or (wanted and len(queue) * self._average < max_bytes):
+            count = MOST if recovery.starved else max(FEW, recovery.capacity)
+            queue.extend(await self._read(count, sys.maxsize, wait=not queue))
         self._held_up = bool(queue)
         return await recovery.take(queue, limit) if queue and not recovery.must_wait() else []
 
@@ -217,8 +227,8 @@ class KafkaSource(Source):
         return [*records] if part is None else self._make(part, records)
 
     async def _getmany(self, most: int, wait: bool) -> dict[TopicPartition, list[Any]]:
-        consumer, settings, parts, served = self.group.consumer, self._settings, self.group.parts, self._served
-        opened, window = settings.open_limit, settings.window_limit
+        consumer, parts, served = self.group.consumer, self.group.parts, self._served
+        opened, window = self._opening.limits()
         if self._opening.retry_name is not None:
             self._room.look(self.group)
         ready = [tp for tp, part in parts.items() if not part.full(opened, window)]
@@ -325,10 +335,16 @@ class KafkaSource(Source):
     def note_attempt(self, delivery: Delivery) -> None:
         """See `Source.note_attempt`. The next commit stores it."""
         assert isinstance(delivery, KafkaDelivery)
-        delivery.part.notes.note(delivery.offset, delivery.attempt, State.WAITING)
+        pause = self._subscription.pump.pause_left(delivery)
+        delivery.part.notes.note(delivery.offset, delivery.attempt, State.WAITING, pause)
         self.group.resolved += 1
         if self.group.resolved >= self.group.awaited:
             self.group.tick.set()
+
+    async def commit_finished(self) -> None:
+        """See `Source.commit_finished`."""
+        self._recovery.note_standing_aside()
+        await self.group.flush(asyncio.get_running_loop().time() + self._settings.commit_timeout)
 
     def can_retry(self, delivery: Delivery) -> bool:
         """See `Source.can_retry`."""

@@ -4,20 +4,24 @@ import asyncio
 import os
 import random
 import sys
+import time
 from collections import Counter
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from aiokafka import AIOKafkaConsumer, TopicPartition
 
 from streamfw import Message, Retry, subscriber
 from streamfw.message import ERROR_TYPE, ORIGIN_ATTEMPT
+from streamfw_kafka import Topic
+from streamfw_kafka.consume import attempts as stored
 from streamfw_kafka.consume import recovery
 from streamfw_kafka.consume.attempts import AttemptNotes, State
 from streamfw_kafka.consume.finished import finished_in
 from streamfw_kafka.consume.partition import OwnedPartition
-from tests.helpers import eventually
-from tests.kafka.kafka_apps import all_committed, app_of, fill, filled, numbers, source_of
+from tests.helpers import eventually, pumps_of
+from tests.kafka.kafka_apps import all_committed, app_of, fill, filled, numbers, source_of, topic
 from tests.kafka.kafka_kit import desk, read
 from tests.releases.conftest import release as release
 
@@ -86,20 +90,70 @@ async def test_it_ends_in_a_large_backlog_and_with_sys_exit(kafka, form, count, 
     assert (int(letter.value), dict(letter.headers)[ERROR_TYPE]) == (count // 2, kind)
 
 
-async def test_attempts_continue_after_a_restart_which_is_no_crash(kafka):
+@pytest.fixture
+def clock(monkeypatch):
+    """The wall clock of the notes, which is `ahead` seconds fast."""
+    fake = SimpleNamespace(ahead=0.0, time=lambda: time.time() + fake.ahead)
+    monkeypatch.setattr(stored, "time", fake)
+    return fake
+
+
+@pytest.mark.parametrize("form", ["plain", "transactional", "retry topic"])
+async def test_attempts_and_pauses_continue_after_a_restart_which_is_no_crash(kafka, clock, form):
     name, attempts = await filled(kafka, 1, 1), []
 
-    @subscriber(name, attempts=3)
+    @subscriber(Topic(name, retry_topic=form == "retry topic"), attempts=3, transactional=form == "transactional")
     async def fail(message: Message) -> None:
         attempts.append(message.attempt)
         raise Retry(200)
 
-    for count in (1, 2, 3):
-        async with app_of(kafka, fail, name=name).running():
-            await eventually(lambda count=count: len(attempts) == count)
+    for clock.ahead, count in ((0, 1), (100, 1), (201, 2), (402, 3)):
+        async with app_of(kafka, fail, name=name).running() as app:
+            await eventually(lambda count=count: len(attempts) == count and pumps_of(app)[0].held[0] == (count < 3))
             assert "held=" in await text_of(kafka, name)
         assert not {"held", "care"} & {word.partition("=")[0] for word in (await text_of(kafka, name)).split()}
     assert attempts == [1, 2, 3] and len(await read(kafka, f"{name}.dead")) == 1
+
+
+async def test_a_pause_outlasts_a_crash_and_holds_only_its_key(kafka):
+    name, seen = await topic(kafka, 1), []
+    await fill(kafka, name, numbers(range(10_500)), key=b"waits")
+    await fill(kafka, name, numbers([-1]), key=b"free")
+    notes = AttemptNotes("", 0, "another")
+    notes.note(0, 2, State.WAITING, 600)
+    async with AIOKafkaConsumer(bootstrap_servers=kafka.bootstrap, group_id=name, enable_auto_commit=False) as dead:
+        dead.assign([tp := TopicPartition(name, 0)])
+        await dead.commit({tp: (0, notes.words(0))})
+
+    @subscriber(name, ordered_by="key", attempts=3, held=20_000)
+    async def handle(number: int) -> None:
+        seen.append(number)
+
+    async with app_of(kafka, handle, name=name).running():
+        await eventually(lambda: seen)
+    assert seen == [-1]
+    notes = AttemptNotes(await text_of(kafka, name), 0, "next")
+    assert notes.by_offset[0][:2] == (1, 0) and notes.pause_left(0) > 400
+
+
+@pytest.mark.parametrize("window", [None, 300])
+async def test_a_waiting_key_is_passed_or_named(kafka, window):
+    name, seen = await topic(kafka, 1), []
+    await fill(kafka, name, numbers(range(12_000)), key=b"waits")
+    await fill(kafka, name, numbers([-1]), key=b"free")
+
+    @subscriber(name, ordered_by="key", held=20_000)
+    async def handle(number: int) -> None:
+        seen.append(number)
+        if number == 0:
+            raise Retry(600)
+
+    async with app_of(kafka, handle, name=name, open_limit=window, window_limit=window).running() as app:
+        if window is None:
+            await eventually(lambda: seen == [0, -1])
+        else:
+            await eventually(lambda: "key 'waits'" in pumps_of(app)[0].health().detail)
+            assert not pumps_of(app)[0].health().ok and "open_limit" in pumps_of(app)[0].health().detail
 
 
 @pytest.mark.parametrize("ordered_by", [None, "key"])
@@ -140,10 +194,10 @@ async def test_a_release_takes_over_and_hands_back(kafka, release):
 
     async with app_of(kafka, handle, name=name).running():
         await eventually(lambda: len(seen) == 10)
-    assert "tried=" in await text_of(kafka, name)
+    assert "tried=" in (text := await text_of(kafka, name)) and "pause=" in text
     _, old = await life(kafka, name, "single", until=ask(), PYTHONPATH=str(release.packages))
-    assert old == ([3, 10] if release.name == "495befe" else [*range(3, 11)])  # the first has no finished offsets
-    assert "v=2" not in await text_of(kafka, name)
+    assert old == ([*range(3, 11)] if release.name == "b6f9a05" else [3, 10])  # the first has no finished offsets
+    assert ("v=2" in await text_of(kafka, name)) == (release.name == "364d440")
     await fill(kafka, name, [b"11"])
     async with app_of(kafka, handle, name=name, static_member="one").running():
         await all_committed(kafka, name, name)
@@ -157,6 +211,31 @@ async def test_a_release_takes_over_and_hands_back(kafka, release):
 def test_other_texts_tell_of_no_crash(text):
     notes = AttemptNotes(text, 5, "me")
     assert not notes.careful and not notes.by_offset
+
+
+@pytest.mark.parametrize(("count", "jitter", "late"), [(1, 0, 0.2), (10_000, 0, 0.2), (1000, 300, 76)])
+def test_many_pauses_fit_and_none_ends_early(count, jitter, late):
+    rng, notes = random.Random(1), AttemptNotes("", 0, "")
+    for offset in range(count):
+        notes.note(offset, 2, State.WAITING, 600 - jitter * rng.random())
+    later = notes
+    for _ in range(3):
+        later = AttemptNotes(later.words(0), 0, "")
+    assert len(later.by_offset) == count
+    assert all(0 <= later.by_offset[at].due - note.due <= late * 10 for at, note in notes.by_offset.items())
+
+
+def test_a_clock_that_is_behind_waits_no_longer_than_the_pause(clock):
+    notes = AttemptNotes("", 0, "")
+    notes.note(0, 2, State.WAITING, 600)
+    clock.ahead = -86_400
+    assert 500 < AttemptNotes(notes.words(0), 0, "").pause_left(0) < 601
+
+
+@pytest.mark.parametrize("word", ["", "pause=", "pause=1:AAAA", "pause=x:eJyLNjMwMIwFAAVFAYA=", f"pause={'9' * 5000}:"])
+def test_counts_are_read_without_a_valid_pause(word):
+    notes = AttemptNotes(f"v=2 at=0 tried=eJyLjjbQMdQx0DGIjQUAEDgCtg== {word}", 0, "me")
+    assert notes.by_offset[0].used == 1 and not notes.pause_left(0)
 
 
 def test_the_text_fits_and_keeps_the_running_message():
