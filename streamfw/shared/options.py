@@ -98,6 +98,7 @@ class Shared:
             retry_after=0.0,
             longest_pause=None,
             release=True,
+            release_keys=True,
             attempts="durable",
             dead_letter=False,
             ordered_by=frozenset({"key"}),
