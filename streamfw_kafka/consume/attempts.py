@@ -91,7 +91,8 @@ class AttemptNotes:
         crashed = words.get("held", holder) != holder
         notes, self._failed_at = _notes_in(words, offset)
         self.by_offset = {
-            at: note.after_crash() if crashed else note._replace(state=State.WAITING) for at, note in notes.items()
+            at: note.after_crash() if crashed else Note(note.used, note.crashes, due=note.due)
+            for at, note in notes.items()
         }
         self._written: tuple[object, str] = None, ""
         self.holder, self.held, self.armed = holder, bool(holder), not holder

@@ -60,13 +60,15 @@ class GroupJoiner:
         self._holder = "" if subscription.attempts is None else os.urandom(4).hex()
 
     def limits(self) -> tuple[int, int]:
-        """Return `open_limit` and `window_limit`. The defaults grow by the waiting messages, so that the subscriber's
-        ``held`` decides how many of those are passed over."""
+        """Return `open_limit` and `window_limit`. While messages wait, the defaults grow by the subscriber's ``held``,
+        so that it decides how many of those are passed over."""
         opened, window = self.settings.open_limit, self.settings.window_limit
-        waiting, _ = self.subscription.pump.held
+        waiting, most = self.subscription.pump.held
+        if not waiting:
+            return opened, window
         return (
-            opened + waiting if opened == DEFAULTS["open_limit"] else opened,
-            window + waiting if window == DEFAULTS["window_limit"] else window,
+            opened + most if opened == DEFAULTS["open_limit"] else opened,
+            window + most if window == DEFAULTS["window_limit"] else window,
         )
 
     async def join(self) -> Membership:

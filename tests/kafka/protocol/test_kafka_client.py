@@ -84,7 +84,7 @@ NAMES: dict[str, tuple[Any, str]] = {
     "_on_connection_closed": (AIOKafkaClient._get_conn, "on_close=self._on_connection_closed"),
     "_last_action": (AIOKafkaConnection._handle_frame, "self._last_action = time.monotonic()"),
     "_reader": (AIOKafkaConnection.connect, "self._reader, self._writer, self._protocol = "),
-    "_requests": (AIOKafkaConnection.send, "self._requests.append((correlation_id, request_struct, fut))"),
+    "_requests": (AIOKafkaConnection.send, "(correlation_id, request_struct, fut)"),
     "_request_timeout_ms": (AIOKafkaClient.__init__, "self._request_timeout_ms = "),
     "_send_sasl_token": (AIOKafkaConnection, "def _send_sasl_token(self, payload, expect_response=True)"),
     # These are names of ours as well, so no search finds them.

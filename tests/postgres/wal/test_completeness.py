@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from streamfw import Backoff, Message, Retry, subscriber
-from streamfw_postgres import Wal, WalMessages
+from streamfw_postgres import Change, Wal, WalMessages
 from streamfw_postgres.schema.migrations import Part, apply
 from streamfw_postgres.wal import copying
 from streamfw_postgres.wal.table_copies import COPIES
@@ -164,10 +164,11 @@ async def test_other_rows_pass_a_waiting_row_whose_key_changes(server, sql):
     seen, mended = [], asyncio.Event()
 
     @subscriber(Wal("orders"), ordered_by="key")
-    async def handle(order: Order) -> None:
-        if order.item == "fails" and not mended.is_set():
+    async def handle(change: Change[Order]) -> None:
+        item = change.after.item if change.after else change.operation
+        if item == "fails" and not mended.is_set():
             raise Retry(0.05)
-        seen.append(order.item)
+        seen.append(item)
 
     async with app_of(server, handle).running() as app:
         await sql.execute(
@@ -179,8 +180,8 @@ async def test_other_rows_pass_a_waiting_row_whose_key_changes(server, sql):
         await eventually(lambda: "a truncate" in pumps_of(app)[0].health().detail)
         assert seen == ["free"]
         mended.set()
-        await eventually(lambda: len(seen) == 6)
-    assert seen[1:3] == ["fails", "moved"] and seen[-1] == "last"
+        await eventually(lambda: len(seen) == 7)
+    assert seen[1:3] == ["fails", "moved"] and seen[-2:] == ["truncate", "last"]
 
 
 @newest
