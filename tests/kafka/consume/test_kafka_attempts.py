@@ -24,6 +24,7 @@ from tests.helpers import eventually, pumps_of
 from tests.kafka.kafka_apps import all_committed, app_of, fill, filled, numbers, source_of, topic
 from tests.kafka.kafka_kit import desk, read
 from tests.releases.conftest import release as release
+from tests.releases.conftest import unpack as unpack
 
 soak = pytest.mark.soak
 
