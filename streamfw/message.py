@@ -328,6 +328,7 @@ class Outgoing(msgspec.Struct, gc=False, kw_only=True):
     - `stored`: the broker has accepted this body before. It only moves, as a dead letter or retry. So
       `Capabilities.max_body` does not apply.
     - `unique`: see there. Only used with `UniqueMessages`.
+    - `is_reply`: it answers a request, whose sender has chosen the name.
     """
 
     name: str
@@ -342,6 +343,7 @@ class Outgoing(msgspec.Struct, gc=False, kw_only=True):
     at_once: bool = False
     using: Any = None
     unique: Unique | None = None
+    is_reply: bool = False
 
 
 _LONGEST: Final = 1000  # bytes of `LEFT_OUT`, and of a key that always stays

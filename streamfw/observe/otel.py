@@ -24,6 +24,7 @@ try:
 except ImportError as error:
     raise ImportError("tracing by OpenTelemetry needs its API: pip install 'streamfw[otel]'") from error
 
+from streamfw.broker import REPLY_PREFIX
 from streamfw.message import Headers, Message, MessageBatch, Outgoing
 from streamfw.outcome import DeadLetter, Outcome
 
@@ -31,15 +32,9 @@ from .tracing import BrokerFacts, SubscriberFacts
 
 __all__ = ["OtelTracer"]
 
-# Names of the systems in the conventions. Others use the scheme of their URL.
-_SYSTEMS: Final = {
-    "postgres": "postgresql",
-    "postgres+embedded": "postgresql",
-    "amqp": "rabbitmq",
-    "amqps": "rabbitmq",
-    "rabbit": "rabbitmq",
-    "rediss": "redis",
-}
+# Names of the conventions for messaging, or else of those for databases. Other systems have that name as their scheme.
+_SYSTEMS: Final = {"postgres": "postgresql", "amqp": "rabbitmq", "amqps": "rabbitmq", "rediss": "redis"}
+_TEMPORARY: Final = (REPLY_PREFIX, "amq.rabbitmq.reply-to.", "amq.gen-")
 Attributes = dict[str, str | int]
 
 
@@ -121,13 +116,18 @@ class OtelTracer:
             told = "unsettled" if outcome is None else type(outcome).__name__.lower()
             span.span.set_attribute("streamfw.outcome", told)
         if isinstance(outcome, DeadLetter):
+            span.span.set_attribute("error.type", outcome.error_type)
             span.span.set_status(Status(StatusCode.ERROR, outcome.reason))
         span.end(error)
 
     def start_publish(self, message: Outgoing, broker: BrokerFacts, /) -> _Current:
         """Begin the span of a publish, below the current one, and put its context into the headers."""
         attributes = _attributes("send", broker.system, message.name) | _of_message(message)
-        span = self._tracer.start_span(f"send {message.name}", None, SpanKind.PRODUCER, attributes)
+        # On a log, replies share one lasting address, and a header names the inbox.
+        if message.is_reply and message.name.startswith(_TEMPORARY) and "streamfw-reply-inbox" not in message.headers:
+            attributes["messaging.destination.temporary"] = attributes["messaging.destination.anonymous"] = True
+        name = "send" if message.is_reply else f"send {message.name}"  # a span's name has no random part
+        span = self._tracer.start_span(name, None, SpanKind.PRODUCER, attributes)
         carrier: dict[str, str] = {}
         self._propagation.inject(carrier, trace.set_span_in_context(span), _SETTER)
         if carrier:
@@ -140,6 +140,7 @@ class OtelTracer:
 
 
 def _attributes(operation: str, system: str, name: str) -> Attributes:
+    system = system.partition("+")[0].lower()  # without a driver or transport: kafka+tls
     return {
         "messaging.system": _SYSTEMS.get(system, system),
         "messaging.destination.name": name,

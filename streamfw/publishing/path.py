@@ -92,8 +92,8 @@ def outgoing(codec: Codec, name: str, payload: object, **options: Unpack[Publish
     """Encode one message. Raises `Rejected` if the payload cannot be encoded, and `ValueError` or `TypeError` for
     malformed options."""
     identity = options.get("message_id") or new_message_id()
-    if not name or not isinstance(name, str):
-        raise ValueError(f"the name to publish to is text and not empty, not {name!r}")
+    if not isinstance(name, str) or not name:
+        raise ValueError(_no_name(name, payload))
     if options:
         _check(options)
     body = _encoded(codec, name, payload, identity)
@@ -118,6 +118,15 @@ def outgoing(codec: Codec, name: str, payload: object, **options: Unpack[Publish
     if headers.pairs or name[LONGEST:] or identity[LONGEST:] or (message.key or "")[LONGEST:]:  # slices need no call
         check_sizes(message)
     return message
+
+
+def _no_name(name: object, payload: object) -> str:
+    """Say what is wrong with the name. It is not quoted, because it may be the payload."""
+    shown = repr(name) if name is None or isinstance(name, str) else type(name).__name__
+    text = f"the name to publish to is text and not empty, not {shown}"
+    if isinstance(payload, str) and not isinstance(name, str):
+        return f'{text}: the name comes first and the payload second, as in publish("orders", order)'
+    return text
 
 
 def _encoded(codec: Codec, name: str, payload: object, identity: str) -> bytes:
@@ -489,7 +498,7 @@ class PublishPath:
     async def reply(self, address: str, value: object, headers: Headers) -> None:
         """Send a reply. It is dropped if its inbox is gone."""
         message = self._outgoing(address, value, {"headers": headers})
-        message.kept = not address.startswith(REPLY_PREFIX)
+        message.kept, message.is_reply = not address.startswith(REPLY_PREFIX), True
         await self.send(message)
 
 

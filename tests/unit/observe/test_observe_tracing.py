@@ -22,6 +22,7 @@ from streamfw import (
     App,
     Backoff,
     Batch,
+    DeadLetter,
     Message,
     MessageBatch,
     Next,
@@ -335,6 +336,48 @@ async def test_failures_have_a_status_and_the_error() -> None:
     assert [event.name for event in first.events] == ["exception"]
     assert (second.status.status_code, attributes(second)["streamfw.outcome"]) == (StatusCode.UNSET, "retry")
     assert second.parent == first.parent, "both are of the same publish"
+
+
+async def test_a_dead_letter_has_an_error_type() -> None:
+    @subscriber("orders")
+    async def ship(order: str) -> None:
+        raise DeadLetter("no tea")
+
+    async with otel(ship) as (app, spans):
+        await app.publish("orders", "tea")
+        await eventually(lambda: pumps_of(app)[0].counters.dead == 1)
+    assert attributes(spans.named("process orders"))["error.type"] == "DeadLetter"
+
+
+async def test_the_span_of_a_reply_has_a_constant_name() -> None:
+    @subscriber("orders")
+    async def ship(order: str) -> str:
+        return order
+
+    async with otel(ship) as (app, spans):
+        await app.request("orders", "tea", str)
+    reply = attributes(spans.named("send"))
+    assert reply["messaging.destination.name"].startswith("streamfw.reply.")
+    assert reply["messaging.destination.temporary"] is reply["messaging.destination.anonymous"] is True
+
+
+@pytest.mark.parametrize(
+    ("url", "system"),
+    [
+        ("kafka+tls://host", "kafka"),
+        ("postgresql+asyncpg://host/shop", "postgresql"),
+        ("POSTGRES://host/shop", "postgresql"),
+        ("amqps://host", "rabbitmq"),
+        ("mysql+aiomysql://host/shop", "mysql"),
+        ("rediss://host", "redis"),
+    ],
+)
+def test_the_system_has_its_name_of_the_conventions(url: str, system: str) -> None:
+    spans, provider = Spans(), TracerProvider()
+    provider.add_span_processor(SimpleSpanProcessor(spans))
+    tracer, facts = OtelTracer(provider), BrokerFacts(broker="default", system=url.partition(":")[0])
+    tracer.end_publish(tracer.start_publish(Outgoing(name="orders", body=b"", message_id="a"), facts), None)
+    assert attributes(spans.named("send orders"))["messaging.system"] == system
 
 
 async def test_a_batch_is_linked_to_all_its_publishes() -> None:
