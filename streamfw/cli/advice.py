@@ -15,7 +15,7 @@ from streamfw.errors import redact
 __all__ = ["completed", "proposed", "proposing_for"]
 
 _options: Final[ContextVar[Mapping[str, str]]] = ContextVar("options")
-_COMMAND: Final = re.compile(r"`(streamfw (?!run|check|capture)[a-z][^`\n]*)`")
+_COMMAND: Final = re.compile(r"`(streamfw (?!run|check|capture|asyncapi)[a-z][^`\n]*)`")
 
 
 @contextmanager

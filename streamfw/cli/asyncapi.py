@@ -7,7 +7,7 @@ import re
 import sys
 from contextlib import redirect_stdout, suppress
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 import yaml
@@ -20,6 +20,8 @@ from .output import AsJson, CommandError, counted, reporting, say, say_json
 from .run import AppName
 
 __all__ = ["asyncapi"]
+
+LARGEST: Final = 16 * 1024 * 1024  # bytes
 
 
 class _Dumper(yaml.SafeDumper):
@@ -48,7 +50,7 @@ def asyncapi(
     with redirect_stdout(sys.stderr):  # a module may print when it is imported
         document = document_of(load_app(app), api_version)
     if check is not None:
-        _check(check, document)
+        _check(app, check, document)
     elif as_json:
         say_json(document)
     else:
@@ -56,11 +58,12 @@ def asyncapi(
         print(yaml.dump(document, Dumper=_Dumper, sort_keys=False, allow_unicode=utf8, width=120), end="")
 
 
-def _check(path: Path, document: object) -> None:
+def _check(app: str, path: Path, document: object) -> None:
     try:
         changes = breaking_changes(_read(path), document)
     except DocumentError as error:
-        raise CommandError(f"{path} cannot be checked: {error}\nName a file that `streamfw asyncapi` wrote.") from None
+        advice = f"Name a file that `streamfw asyncapi {app} > asyncapi.yaml` wrote for an earlier version of the app."
+        raise CommandError(f"{path} cannot be checked: {error}\n{advice}") from None
     if not changes:
         say(f"No breaking changes since {path}.")
         return
@@ -73,12 +76,18 @@ def _check(path: Path, document: object) -> None:
 def _read(path: Path) -> object:
     """Return the value in a file of JSON or YAML. Errors do not quote it, because it may be a file with passwords."""
     try:
-        data = path.read_bytes()
+        with path.open("rb") as file:
+            data = file.read(LARGEST + 1)
+        if len(data) > LARGEST:
+            raise DocumentError(f"it is larger than {LARGEST:,} bytes, the limit of a document")
         if not data.strip():
             raise DocumentError("it is empty")
         with suppress(ValueError):
             return json.loads(data)  # PyYAML misreads some JSON: tabs, surrogate pairs, 1e3
-        return yaml.safe_load(data)
+        value = yaml.safe_load(data)
+        if _count(value, {}) > LARGEST // 8:
+            raise DocumentError(f"with its aliases it has more than {LARGEST // 8:,} values, the limit of a document")
+        return value
     except OSError as error:
         raise DocumentError(error.strerror or "it cannot be read") from None
     except yaml.MarkedYAMLError as error:
@@ -88,3 +97,13 @@ def _read(path: Path) -> object:
         raise DocumentError("it is not text in UTF-8 or UTF-16") from None
     except (ValueError, RecursionError) as error:  # such as a date that does not exist
         raise DocumentError(f"it is neither YAML nor JSON: {error}") from None
+
+
+def _count(value: object, known: dict[int, int]) -> int:
+    """Return the number of values in `value`, with each use of an alias. A few lines of YAML can stand for billions."""
+    if not isinstance(value, dict | list):
+        return 1
+    if id(value) not in known:
+        known[id(value)] = LARGEST  # if it contains itself
+        known[id(value)] = 1 + sum(_count(one, known) for one in (value.values() if isinstance(value, dict) else value))
+    return known[id(value)]

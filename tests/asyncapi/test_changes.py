@@ -274,6 +274,11 @@ BAD_FILES = [
     (b"\x89PNG\x00", "not text"),
     (b"a: 2026-13-45", "neither YAML nor JSON"),
     (b"[" * 5000, "neither YAML nor JSON"),
+    (b"a: &a [*a]", "with its aliases it has more than"),
+    (
+        b"a0: &a0 [1]" + b"".join(b"\na%d: &a%d [*a%d, *a%d]" % (n + 1, n + 1, n, n) for n in range(40)),
+        "2,097,152 values",
+    ),
     (b"openapi: 3.0.0", "no AsyncAPI document"),
     (b"asyncapi: 2.6.0", "version '2.6.0'"),
     (b"asyncapi: 3.0.0", "missing required field `operations`"),
@@ -295,6 +300,17 @@ def test_a_bad_file(run, tmp_path, content, error):
     assert result.stderr.startswith("error: old.yaml cannot be checked: ")
     assert error in result.stderr
     assert "s3cr3t" not in result.stderr
+
+
+def test_a_file_without_end(run):
+    assert "it is larger than 16,777,216 bytes" in run("before", "--check", "/dev/zero").stderr
+
+
+def test_the_proposed_command_writes_a_file_that_can_be_checked(run, tmp_path):
+    command = run("before", "--check", "old.yaml").stderr.split("`")[1]
+    assert command == f"streamfw asyncapi {__name__}:before > asyncapi.yaml"
+    (tmp_path / "asyncapi.yaml").write_text(run("before").stdout)
+    assert run("before", "--check", "asyncapi.yaml").exit_code == 0
 
 
 def noisy():
