@@ -18,6 +18,7 @@ logger = logging.getLogger("streamfw")
 
 GRACE = 30.0  # seconds in addition to drain_timeout, for the last settlements and for closing the brokers
 STALL = 5.0  # seconds in addition to drain_timeout for a blocked event loop, and for leftover threads and tasks
+_STOPPED = 10.0  # seconds after which the watching thread itself counts as blocked
 
 
 class Deadline:
@@ -27,14 +28,13 @@ class Deadline:
         self._drain_timeout = drain_timeout
         self.loop: asyncio.AbstractEventLoop | None = None
         self._leftover: list[asyncio.Task[object]] = []
-        self._begun = threading.Lock()
+        self._begun, self._timer = threading.Lock(), threading.Lock()
         self._returned, self._exiting = threading.Event(), threading.Event()
 
     def begin(self) -> None:
         """Start the time, at the first call. Thread-safe."""
         if self._begun.acquire(blocking=False):
-            # For C code that keeps the interpreter, and so stops the thread. Prints all stacks, and exits with 1.
-            faulthandler.dump_traceback_later(self._drain_timeout + GRACE + 2, file=2, exit=True)
+            self._expect_in(self._drain_timeout)
             threading.Thread(target=self._watch, name="streamfw-deadline", daemon=True).start()
 
     def app_ended(self) -> None:
@@ -45,15 +45,23 @@ class Deadline:
 
     def returned(self) -> None:
         """Note that the event loop is closed. The program may go on, so there is no limit until it exits."""
-        faulthandler.cancel_dump_traceback_later()
-        self._returned.set()
+        with self._timer:
+            faulthandler.cancel_dump_traceback_later()
+            self._returned.set()
         # Unlike the functions of `atexit`, these run before Python waits for its threads.
         getattr(threading, "_register_atexit")(self._exiting.set)  # noqa: B009
+
+    def _expect_in(self, seconds: float) -> None:
+        """Print all stacks and exit with 1 unless the thread goes on. C code that keeps the interpreter stops it."""
+        with self._timer:
+            if not self._returned.is_set():
+                faulthandler.dump_traceback_later(seconds + _STOPPED, file=2, exit=True)
 
     def _watch(self) -> None:
         due = time.monotonic() + self._drain_timeout
         self._returned.wait(self._drain_timeout)
         while not self._returned.is_set():
+            self._expect_in(0.0)
             answered = threading.Event()
             if (loop := self.loop) is not None:
                 with suppress(RuntimeError):  # closed meanwhile
@@ -84,4 +92,5 @@ class Deadline:
 
 def _threads() -> list[threading.Thread]:
     """Return the threads that Python waits for at its exit."""
-    return [one for one in threading.enumerate() if not one.daemon and one is not threading.main_thread()]
+    threads = [one for one in threading.enumerate() if not one.daemon and one is not threading.main_thread()]
+    return [one for one in threads if not one.name.endswith("(_do_shutdown)")]  # asyncio's, which waits for the others
