@@ -62,6 +62,9 @@ defaults. The file is in the working directory, or `STREAMFW_CONFIG` or `streamf
 the path of each wrong key, and are reported together. The name of a variable is `STREAMFW_` and the path in capitals,
 with `__` between its parts. Times are in seconds and sizes in bytes. This page is rendered from the code.
 
+Without a URL, the broker `default` is memory, and the app warns.
+The [log at the start](running.md#the-log-at-the-start) says where each URL comes from.
+
 `password_function = "module:function"` names a function for `password`; see [Managed servers](hosting.md).
 """
 

@@ -16,6 +16,7 @@ A codec of your own is a class with a content type and two methods:
 
 from __future__ import annotations
 
+import re
 from codecs import BOM_UTF8
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final, Protocol, runtime_checkable
@@ -87,6 +88,8 @@ def undecoded(error: Exception, body: Any) -> DecodeError | CodecUnavailable:
         text = f"it seems to have the framing of {framing}, and needs a codec for that schema (docs/avro.md): {text}"
     elif type(error) is msgspec.DecodeError and "MessagePack" not in text and bytes(body[:1]) not in b'{["':
         text += '; text in JSON has quotes, "like this"; a parameter annotated as bytes takes the body as it is'
+    elif re.fullmatch(r"Expected `[\w| ]+`, got `object`", text):
+        text += "; the parameter takes the whole body, not one of its fields: annotate it with a class that has them"
     return DecodeError(f"the body cannot be decoded: {text}"[:1024])
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import types
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Protocol, TypedDict, TypeVar, Unpack
+from weakref import WeakSet
 
 import msgspec
 
@@ -17,18 +18,23 @@ from .util.functions import RunIn, name_of
 
 __all__ = [
     "ATTRIBUTE",
+    "MARKED",
     "Batch",
     "Declaration",
     "SharedCommit",
     "SubscriberOptions",
     "declarations",
     "declare",
+    "note_marked",
+    "refuse_bare_mark",
     "subscriber",
 ]
 
 F = TypeVar("F", bound=Callable[..., Any])
 ATTRIBUTE: Final = "__streamfw_subscriptions__"
 DEFAULT_DEAD_LETTER: Final = "<name>.dead"
+MARKED: Final[WeakSet[Callable[..., Any]]] = WeakSet()
+"""The functions that are marked as handlers in this process."""
 
 
 class PublishTarget(Protocol):
@@ -186,9 +192,7 @@ def subscriber(source: str | object, /, **options: Unpack[SubscriberOptions]) ->
 
     `App.build()` reports all mistakes together.
     """
-
-    if isinstance(source, types.FunctionType):
-        raise TypeError(f'@subscriber needs what it subscribes to: @subscriber("a name") above {source.__qualname__}')
+    refuse_bare_mark(source)
 
     def mark(handler: F) -> F:
         declaration = declare(handler, source, options)
@@ -196,9 +200,22 @@ def subscriber(source: str | object, /, **options: Unpack[SubscriberOptions]) ->
             vars(handler).setdefault(ATTRIBUTE, []).append(declaration)
         except (TypeError, AttributeError):
             raise TypeError(f"@subscriber marks a function, not {handler!r}") from None
+        note_marked(handler)
         return handler
 
     return mark
+
+
+def refuse_bare_mark(source: object) -> None:
+    """Raise `TypeError` for a mark without parentheses, which gets the function in the place of its source."""
+    if isinstance(source, types.FunctionType):
+        raise TypeError(f'@subscriber needs what it subscribes to: @subscriber("a name") above {source.__qualname__}')
+
+
+def note_marked(handler: Callable[..., Any]) -> None:
+    """Remember a marked function, so that an app can name those that it was not given."""
+    if isinstance(handler, types.FunctionType):
+        MARKED.add(handler)
 
 
 def declare(handler: Callable[..., Any], source: object, options: Mapping[str, Any]) -> Declaration:

@@ -17,7 +17,7 @@ from typing import Any, TypeVar, Unpack
 
 import msgspec
 
-from .declaration import Declaration, SubscriberOptions, declare
+from .declaration import Declaration, SubscriberOptions, declare, note_marked, refuse_bare_mark
 
 __all__ = ["Router"]
 
@@ -39,9 +39,11 @@ class Router:
 
     def subscriber(self, source: str | object, /, **options: Unpack[SubscriberOptions]) -> Callable[[F], F]:
         """Mark a function as this router's handler of `source`. See `streamfw.subscriber` for the options."""
+        refuse_bare_mark(source)
 
         def mark(handler: F) -> F:
             self._marked.append((handler, source, dict(options)))
+            note_marked(handler)
             return handler
 
         return mark

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
@@ -19,6 +20,7 @@ import msgspec
 
 from streamfw.broker import Broker, Connection, Position
 from streamfw.brokerkit.option_errors import no_broker
+from streamfw.build.brokers import origins_of
 from streamfw.build.builder import Builder
 from streamfw.build.built import AppDeclaration, Built
 from streamfw.build.placement import offload_mistakes
@@ -41,16 +43,19 @@ from streamfw.outbox.outbox import Outbox
 from streamfw.publishing.path import PublishOptions, PublishPath
 from streamfw.publishing.publisher import Publisher
 from streamfw.publishing.replies import ReplyInbox
+from streamfw.publishing.unawaited import log_unawaited_publishes
 from streamfw.router import Router
 from streamfw.runtime.offload import dispatch as blocking
 from streamfw.unique import UniqueMessages
-from streamfw.util.functions import location_of
+from streamfw.util.functions import location_of, name_of
 
+from .forgotten import Handlers, second_copy
 from .run import AppRun, subscribers_named
 from .snapshot import snapshot_of
 
 __all__ = ["App", "AppHealth"]
 
+logger = logging.getLogger("streamfw")
 F = TypeVar("F", bound=Callable[..., Any])
 R = TypeVar("R")
 
@@ -112,6 +117,8 @@ class App:
         config: str | Path | None = None,
     ) -> None:
         self._handlers: list[Callable[..., Any] | Router] = list(subscribers)
+        self._given_handlers = Handlers(self._handlers, getattr(sys, "_getframe")(1))  # noqa: B009
+        log_unawaited_publishes()
         self._name, self._config = name, config
         options = {
             "drain_timeout": drain_timeout,
@@ -134,6 +141,7 @@ class App:
             if "default" in self._brokers:
                 self._mistakes.append(("broker", "is the broker 'default', which brokers= names too"))
             self._brokers["default"] = broker
+        self._origins: dict[str, str] = {}  # of the brokers that `use` has set
         self._lifespan, self._middleware = lifespan, middleware
         self._publish_middleware, self._publishers = publish_middleware, self._listed("publishers", publishers)
         self._codec: Codec = codec if codec is not None else JsonCodec()
@@ -162,13 +170,17 @@ class App:
             if handler not in self._handlers:
                 self._handlers.append(handler)
             self._built = None
+            if self._current is not None:
+                text = "%s (%s) is added to an app that runs already, so it does not run: import it before the start"
+                logger.warning(text, name_of(handler), location_of(handler))
             return marked
 
         return add
 
-    def use(self, broker: str | Broker, name: str = "default") -> None:
-        """Use this broker under `name`, whatever the configuration says. Call it before the app is built."""
-        self._brokers[name] = broker
+    def use(self, broker: str | Broker, name: str = "default", *, origin: str = "the code") -> None:
+        """Use this broker under `name`, whatever the configuration says. Call it before the app is built. The log
+        names `origin` as the place that its URL comes from."""
+        self._brokers[name], self._origins[name] = broker, origin
         self._built = None
 
     def add_component(self, component: Component) -> None:
@@ -216,9 +228,13 @@ class App:
         """
         if self._built is None:
             settings, errors = self._read()
+            given = dict.fromkeys(self._brokers, "the code") | self._origins
+            if self._on_connect is not None and "default" not in settings.brokers:  # a test needs no broker
+                given.setdefault("default", "the test")
             declaration = AppDeclaration(
                 settings=settings,
                 brokers=self._brokers,
+                origins=origins_of(settings, given),
                 codec=self._codec,
                 middleware=self._middleware,
                 publish_middleware=self._publish_middleware,
@@ -259,6 +275,20 @@ class App:
             # Use the given object, because it may be a decorated function or a method, and not the marked function
             # itself.
             found.extend(msgspec.structs.replace(one, handler=handler) for one in marked)
+        return found
+
+    def likely_mistakes(self, *, whole_process: bool = True) -> list[tuple[int, str]]:
+        """Return what is probably wrong although the app can run, each with a log level. It is logged at the start.
+        `whole_process`: nothing but this app runs in the process. Builds the app."""
+        found = [(logging.WARNING, text) for text in self.build().warnings]
+        target, copy = second_copy(self) or ("", None)
+        if isinstance(copy, App) and (lost := self._given_handlers.only_in(copy._given_handlers)):
+            text = f"{', '.join(lost)}: added to another app, so never run. {_imported_twice(target)}"
+            found.append((logging.WARNING, text))
+        if self._on_connect is None:  # a test may leave handlers out
+            found += self._given_handlers.forgotten(whole_process)
+        if whole_process and not (found or self._handlers or self._lifespan or self._components or self._outbox):
+            found.append((logging.WARNING, "the app has no handlers: give them to App(..), or import their module"))
         return found
 
     # -- publishing
@@ -382,6 +412,9 @@ class App:
 
     def _connection(self, name: str) -> Connection:
         if self._current is None:
+            for main in list(vars(sys.modules["__main__"]).values()):
+                if type(main) is type(self) and (found := second_copy(main)) and found[1] is self:
+                    raise NotRunning(f"this app does not run. {_imported_twice(found[0])}")
             raise NotRunning(f"broker {name!r} is not connected: publish inside app.running(), or in a handler")
         return self._current.connection(name)
 
@@ -409,6 +442,8 @@ class App:
         if self._current is not None:
             raise NotRunning("the app runs already")
         built = self.build()
+        for level, text in self.likely_mistakes(whole_process=ends_process):
+            logger.log(level, "%s", text)
         open_state = None if self._lifespan is None else partial(open_lifespan, self._lifespan, self)
         self._current = current = AppRun(
             self, built, self.settings, open_state, on_failure, ends_process, self._on_connect
@@ -512,6 +547,13 @@ class App:
         code = run(self, wait)
         if code:
             sys.exit(code)
+
+
+def _imported_twice(target: str) -> str:
+    return (
+        f"The main module is imported again as {target.partition(':')[0]!r}, which creates a second copy of the app: "
+        f"start it with `streamfw run {target}`, or call app.run() in another module that imports the app"
+    )
 
 
 def _one_of(message_id: str | None, unique_key: str | None) -> None:

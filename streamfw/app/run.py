@@ -262,7 +262,10 @@ class AppRun:
         facts = {"app": self._settings.name, "brokers": brokers}
         count = len(self.pumps)
         subscribers = f"{count} subscriber{'' if count == 1 else 's'}"
-        logger.info("%s runs with %s", self._settings.name, subscribers, extra=facts)
+        origins = {name: f"from {origin}" for name, origin in self._built.origins.items()}
+        named = ", ".join(f"{name!r} ({url}, {origins.get(name, 'not configured')})" for name, url in brokers.items())
+        on = f"broker{'' if len(brokers) == 1 else 's'} {named}"
+        logger.info("%s runs with %s on %s", self._settings.name, subscribers, on, extra=facts)
 
     async def _expect(self, name: str) -> None:
         expecting = partial(self.connections[name].expect, subscriptions_at(name, self._built.subscribers))

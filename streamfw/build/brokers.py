@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import logging
+from collections.abc import Callable, Mapping
+from functools import cache
 from typing import Any
 
-from streamfw.broker import Broker
+from streamfw.broker import Broker, Connection
 from streamfw.config.brokers import make_broker, options_for
 from streamfw.config.settings import Settings
 from streamfw.errors import ConfigError, StreamError
 
-__all__ = ["make_brokers"]
+__all__ = ["make_brokers", "memory_warning", "origins_of", "warning_once"]
+
+logger = logging.getLogger("streamfw")
 
 
 def make_brokers(settings: Settings, given: Mapping[str, str | Broker], errors: list[StreamError]) -> dict[str, Broker]:
@@ -27,6 +31,32 @@ def make_brokers(settings: Settings, given: Mapping[str, str | Broker], errors: 
         except ExceptionGroup as group:
             errors.extend(error for error in group.exceptions if isinstance(error, StreamError))
     return brokers
+
+
+def origins_of(settings: Settings, given: Mapping[str, str]) -> dict[str, str]:
+    """Return where the URL of each broker comes from. The default broker is missing if nothing names it."""
+    return {name: getattr(table, "origin", "the settings") for name, table in settings.brokers.items()} | dict(given)
+
+
+def memory_warning(configured: Mapping[str, str]) -> str:
+    """Return the warning for a default broker that is not among the `configured` ones."""
+    others = f'choose another with broker="{next(iter(configured))}" where it is used, ' if configured else ""
+    return (
+        "no URL is configured for broker 'default', so its messages stay in this process and are lost when it ends: "
+        f'{others}set STREAMFW_BROKERS__DEFAULT__URL, write url = "sqlite:///messages.db" below [brokers.default] in '
+        'streamfw.toml, or ask for memory with App(broker="memory://")'
+    )
+
+
+def warning_once(connection: Callable[[str], Connection], text: str) -> Callable[[str], Connection]:
+    """Return `connection`, which logs `text` at its first call."""
+    warn = cache(lambda: logger.warning("%s", text))
+
+    def warn_and_connect(name: str) -> Connection:
+        warn()
+        return connection(name)
+
+    return warn_and_connect
 
 
 def _made(settings: Settings, name: str, given: Any) -> Broker:

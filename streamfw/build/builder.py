@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from streamfw.broker import Broker, Capabilities, NamesQueue, Source, Subscription
+from streamfw.broker import Broker, Capabilities, Connection, NamesQueue, Source, Subscription
 from streamfw.brokerkit.option_errors import near, no_broker
 from streamfw.codec import JsonCodec, encoding_mistake
 from streamfw.component import Component, UsingSubscriber
@@ -41,7 +41,7 @@ from streamfw.tables.options import QueueTable
 from streamfw.unique import UniqueMessages
 from streamfw.util.functions import location_of, name_of, place_of
 
-from .brokers import make_brokers
+from .brokers import make_brokers, memory_warning, warning_once
 from .built import AppDeclaration, Built, BuiltSubscriber, subscriptions_at
 from .components import (
     component_mistakes,
@@ -79,6 +79,7 @@ class Builder:
         self._offload = Offload(app.settings.threads, app.settings.processes)
         self._given = app.brokers
         self._errors: list[StreamError] = list(mistakes)
+        self._warnings: list[str] = []
         self._brokers: dict[str, Broker] = {}
         self._publishers: list[Publisher[Any]] = []
         self._sync_publishers: list[SyncPublisher[Any]] = []
@@ -103,7 +104,7 @@ class Builder:
                 self._codec,
                 broker.capabilities,
                 publish_layers(self._publish_middleware, name),
-                self._connection,
+                self._connection if name in self._app.origins else self._unconfigured(declared),
                 self._inbox,
                 self._observation.around_publishes(BrokerFacts(broker=name, system=_system(broker))),
                 self._outbox.caller_transactions(name),
@@ -148,7 +149,18 @@ class Builder:
             publish_paths=self._publish_paths,
             offload=self._offload,
             components=components,
+            origins=self._app.origins,
+            warnings=self._warnings,
         )
+
+    def _unconfigured(self, declared: Sequence[Declaration]) -> Callable[[str], Connection]:
+        """Warn that the default broker is memory, and return the connection for its publishes. An app that may use
+        only its other brokers is warned at the first publish."""
+        text = memory_warning(self._app.origins)
+        if self._app.origins and all(d.broker != "default" for d in declared):
+            return warning_once(self._connection, text)
+        self._warnings.append(text)
+        return self._connection
 
     def _follow_routes(self, subscribers: Sequence[BuiltSubscriber]) -> None:
         for name, broker in self._brokers.items():
@@ -420,6 +432,11 @@ class Builder:
         if d.publishes is not None:
             if (mistake := encoding_mistake(self._codec, returned(d.handler))) is not None:
                 self._wrong(d, f"publishes={d.publishes!r}: what the handler returns cannot be published: {mistake}")
+            if not compiled.returns_value:
+                self._warnings.append(
+                    f"{d.where} ({location_of(d.handler)}) has publishes={d.publishes!r}, but by its annotation it "
+                    "returns nothing to publish: return the payload and annotate its type, or remove publishes="
+                )
             publisher = _publisher(d.publishes, d)
             self._bind(publisher, f"{d.where}, publishes={d.publishes!r}")
             call = publishing(call, publisher)

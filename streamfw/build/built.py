@@ -33,12 +33,14 @@ class AppDeclaration(msgspec.Struct, kw_only=True):
     """The declarations of an app.
 
     - `brokers`: names with URLs or brokers, from the arguments. They override the settings.
+    - `origins`: where the URL of each broker comes from, if anything names it.
     - `state_type`: what the lifespan yields, by its annotation.
     - `connection`, `inbox`: return a broker's open connection and its reply inbox, while the app runs.
     """
 
     settings: Settings
     brokers: Mapping[str, str | Broker]
+    origins: Mapping[str, str]
     codec: Codec
     middleware: Sequence[Middleware]
     publish_middleware: Sequence[PublishMiddleware]
@@ -82,7 +84,7 @@ class BuiltSubscriber(msgspec.Struct, kw_only=True):
 
 
 class Built(msgspec.Struct, kw_only=True):
-    """A built app."""
+    """A built app. `origins`: see `AppDeclaration`. `warnings`: likely mistakes that do not keep it from running."""
 
     brokers: dict[str, Broker]
     subscribers: list[BuiltSubscriber]
@@ -91,6 +93,8 @@ class Built(msgspec.Struct, kw_only=True):
     publish_paths: dict[str, PublishPath]
     offload: Offload
     components: list[Component]
+    origins: Mapping[str, str] = {}
+    warnings: list[str] = []
 
 
 def subscriptions_at(broker: str, subscribers: Sequence[BuiltSubscriber]) -> list[Subscription]:

@@ -91,6 +91,7 @@ class _CallBuilder:
         self.arguments: dict[str, str] = {}  # expressions, in the order of the parameters
         self.keyword_only: set[str] = set()
         self.body: tuple[str, Any] | None = None
+        self.further_bodies: list[str] = []
         self.errors: list[BuildError] = []
         self.states: dict[str, Any] = {}
         self.publishers: dict[str, tuple[str | QueueTable | Publisher[Any], Any]] = {}
@@ -134,10 +135,7 @@ class _CallBuilder:
         if (mark := _bare_marker(hint)) is not None:
             return self.error(f"parameter {name!r}: {mark} goes beside its type, {name}: Annotated[<its type>, {mark}]")
         if self.body is not None:
-            return self.error(
-                f"parameters {self.body[0]!r} and {name!r} both look like the body: exactly one parameter is without a "
-                "marker; mark the other (Header, State, Attempt, ..)"
-            )
+            return self.further_bodies.append(name)
         self.body = (name, hint)
         self.arguments[name] = "_body"
         return None
@@ -239,6 +237,14 @@ def compile_call(
     build = _CallBuilder(handler, where, batch, place, components)
     for parameter, hint in _parameters(handler, build):
         build.parameter(parameter, hint)
+    if build.body is not None and build.further_bodies:
+        *others, last = map(repr, (build.body[0], *build.further_bodies))
+        build.error(
+            f"parameters {', '.join(others)} and {last} {'all' if others[1:] else 'both'} look like the body: exactly "
+            "one parameter is without a marker, and it takes the whole body. For fields of the body, declare them in "
+            "one class (a msgspec.Struct, dataclass or pydantic model) and take that. Otherwise mark the other "
+            "(Header, State, Attempt, ..), as in Annotated[Pool, State]"
+        )
     if needs_body and build.body is None and not build.errors and not build.takes_message:
         build.error("no parameter takes the body: the first one without a marker does")
     decode, body = _decoder(build, codec, decoder)

@@ -61,6 +61,8 @@ def check(app: AppName, broker: BrokerUrl = None) -> None:
     _show_subscribers(app, built)
     _show_guarantees(built)
     _show_unread(built)
+    for _, text in loaded.likely_mistakes():
+        say(f"\nwarning: {text}", "yellow")
 
 
 def _build(app: App) -> Built | list[Exception]:

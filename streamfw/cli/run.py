@@ -101,7 +101,7 @@ def run(
 def _loaded(target: str, config: Path | None, broker: str | None, only: list[str] | None) -> App:
     app = load_app(target, config)
     if broker is not None:
-        app.use(broker)
+        app.use(broker, origin="--broker")
     if only:
         app.settings.only = only
     app.build()  # so that mistakes look as in ``streamfw check``
@@ -130,8 +130,8 @@ def _as_worker(app: App, line: Lifeline, paused: Sequence[str]) -> None:
         with contextlib.suppress(ValueError):  # new code may not have it any more
             for one in subscribers_named(built, name):
                 one.paused = True
-    for broker in built.brokers.values():
-        if isinstance(broker, MemoryBroker):
+    for name, broker in built.brokers.items():
+        if isinstance(broker, MemoryBroker) and name in built.origins:  # otherwise the app warns
             logger.warning(
                 "%s: each worker process has messages of its own there, which end with it", broker.describe()
             )

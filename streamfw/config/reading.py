@@ -31,7 +31,7 @@ from streamfw.errors import ConfigError
 
 from .brokers import is_secret, options_for
 from .conversion import converted
-from .settings import Settings, SubscriberSettings
+from .settings import BrokerTable, Settings, SubscriberSettings
 from .toml_files import read_toml
 
 __all__ = ["load", "read", "read_options", "use_defaults"]
@@ -51,15 +51,16 @@ _IDENTITIES: Final = ("name", "group", "schema")
 """Options that messages are stored under. Cleaning one would move a running service away from its messages."""
 
 _defaults: dict[str, Any] = {}
+_defaults_origin = ""
 
 
 def use_defaults(tree: Mapping[str, Any], origin: str) -> None:
     """Use these settings in this process, below the file and the environment. The keys are those of ``streamfw.toml``.
     Raises `ConfigError` if `tree`, which `origin` names, is not a mapping."""
-    global _defaults
+    global _defaults, _defaults_origin
     if not isinstance(tree, Mapping):
         raise ConfigError(origin, f"is a dict with the keys of streamfw.toml, not {type(tree).__name__}")
-    _defaults = dict(tree)
+    _defaults, _defaults_origin = dict(tree), origin
 
 
 def _merged(below: Mapping[str, Any], above: Mapping[str, Any]) -> dict[str, Any]:
@@ -91,8 +92,12 @@ def read(
     environ = os.environ if environ is None else environ
     named = path if path is not None else unwrapped(environ.get(CONFIG, "")) or None
     reading = _Reading()
+    file = Path(named or "streamfw.toml")
     with reading.collecting():
-        reading.tree = _merged(_defaults, read_toml(Path(named or "streamfw.toml"), required=named is not None))
+        in_file = read_toml(file, required=named is not None)
+        reading.tree = _merged(_defaults, in_file)
+        reading.origins = dict.fromkeys(_with_url(_defaults), _defaults_origin)
+        reading.origins |= dict.fromkeys(_with_url(in_file), str(file))
     _forget_other_kinds(reading.tree, environ)
     for key, value in sorted(environ.items()):
         if _OF_KUBERNETES.fullmatch(key):
@@ -129,6 +134,13 @@ def read_options(
     return options | reading.converted("", tree, kinds, [*kinds, *options]), reading.errors
 
 
+def _with_url(tree: Mapping[str, Any]) -> list[str]:
+    """Return the names of the brokers that have a URL in `tree`."""
+    brokers: Any = tree.get("brokers")
+    tables: Mapping[str, Any] = brokers if isinstance(brokers, Mapping) else {}
+    return [name for name, table in tables.items() if isinstance(table, Mapping) and "url" in table]
+
+
 def _forget_other_kinds(tree: dict[str, Any], environ: Mapping[str, str]) -> None:
     """Drop the file's options of a broker if the environment names another kind of broker."""
     brokers: Any = tree.get("brokers")
@@ -157,6 +169,7 @@ class _Reading:
     def __init__(self) -> None:
         self.tree: dict[str, Any] = {}
         self.variables: dict[str, str] = {}  # path to the variable that set it
+        self.origins: dict[str, str] = {}  # name of a broker to the file that has its URL
         self.errors: list[ConfigError] = []
 
     @contextmanager
@@ -189,6 +202,10 @@ class _Reading:
     def settings(self) -> Settings:
         kinds = _fields(Settings)
         plain = {name: value for name, value in self.tree.items() if name not in ("brokers", "subscribers")}
+        for name in ("url", "broker", "broker_url"):
+            if isinstance(plain.get(name), str):
+                del plain[name]
+                self.misplaced(name, "brokers.default", "url")
         settings = Settings(**self.converted("", plain, {n: k for n, k in kinds.items() if n in plain}, kinds))
         for name, table in self.tables("brokers"):
             url = table.get("url", "")
@@ -196,7 +213,8 @@ class _Reading:
             if misspelt:
                 self.wrong(f"brokers.{name}.{misspelt[0]}", "unknown option; did you mean 'url'?")
             elif isinstance(url, str):
-                settings.brokers[name] = table
+                settings.brokers[name] = table = BrokerTable(table)
+                table.origin = self.variables.get(f"brokers.{name}.url") or self.origins.get(name, table.origin)
             else:
                 self.wrong(f"brokers.{name}.url", f"is text, not {type(url).__name__}")
         for name, table in self.tables("subscribers"):
@@ -215,8 +233,23 @@ class _Reading:
         for key, table in tables.items():
             if isinstance(table, dict):
                 yield key, table
+            elif name == "subscribers" and key in _fields(SubscriberSettings):
+                self.misplaced(f"{name}.{key}", "subscribers.HANDLER", key)
+            elif name == "brokers" and key in _URL_ELSEWHERE:
+                self.misplaced(f"{name}.{key}", "brokers.default", "url")
+            elif name == "brokers" and (key.endswith("url") or "://" not in str(table)):
+                self.misplaced(f"{name}.{key}", "brokers.default", key)
+            elif name == "brokers" and f"{name}.{key}" in self.variables:
+                self.misplaced(f"{name}.{key}", f"brokers.{key}", "url")
             else:
                 self.wrong(f"{name}.{key}", f"is a table, [{name}.{key}]")
+
+    def misplaced(self, path: str, table: str, option: str) -> None:
+        """Note that the value at `path` is meant to be `option` in `table`."""
+        if path in self.variables:
+            self.wrong(path, f"name the variable {PREFIX}{table.replace('.', '__').upper()}__{option.upper()}")
+        else:
+            self.wrong(path, f"is in the wrong place: write {option} = .. below the line [{table}]")
 
     def converted(
         self, prefix: str, table: Mapping[str, Any], kinds: Mapping[str, Any], known: Iterable[str]

@@ -6,7 +6,13 @@ from typing import Any, Literal
 
 import msgspec
 
-__all__ = ["Settings", "SubscriberSettings"]
+__all__ = ["BrokerTable", "Settings", "SubscriberSettings"]
+
+
+class BrokerTable(dict[str, Any]):
+    """The URL and options of a broker. `origin` is the variable or file that the URL comes from."""
+
+    origin = "the settings"
 
 
 class SubscriberSettings(msgspec.Struct, kw_only=True):

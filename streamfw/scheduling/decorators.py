@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar, Unpack
+from datetime import timedelta
+from typing import Any, Never, TypeVar, Unpack
 
 from streamfw.declaration import SubscriberOptions, subscriber
 
@@ -15,7 +16,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 
 def every(
-    *,
+    *without_unit: Never,
     days: float = 0,
     hours: float = 0,
     minutes: float = 0,
@@ -39,6 +40,8 @@ def every(
     - `name`: identifies the schedule in its app instead of the function's name, so that the function can be renamed.
     - `broker`: the broker that stores the schedule. Postgres and memory can.
     """
+    if without_unit or any(isinstance(number, str | timedelta) for number in (days, hours, minutes, seconds)):
+        raise TypeError("@every takes a number with its unit: @every(seconds=60), or minutes=, hours=, days=")
     return subscriber(Every(days * 86400 + hours * 3600 + minutes * 60 + seconds, missed, overlap, name), **options)
 
 
@@ -59,4 +62,7 @@ def cron(
     `tz`: the time zone of the expression and of `at`. See `Cron` for the days on which clocks change. The rest is as
     for `every`.
     """
+    given: object = expression
+    if not isinstance(given, str):
+        raise TypeError('@cron takes a cron expression: @cron("0 3 * * *"). For an interval, use @every(minutes=5)')
     return subscriber(Cron(expression, tz, missed, overlap, name), **options)

@@ -38,7 +38,10 @@ def name_of(handler: Callable[..., Any]) -> str:
 def location_of(handler: Callable[..., Any]) -> str:
     """Return the file and line of a handler. Empty if they are unknown."""
     code = getattr(inspect.unwrap(function_of(handler)), "__code__", None)
-    return "" if code is None else f"{os.path.relpath(code.co_filename)}:{code.co_firstlineno}"
+    try:
+        return "" if code is None else f"{os.path.relpath(code.co_filename)}:{code.co_firstlineno}"
+    except (ValueError, OSError):  # on another drive, or the working directory is gone
+        return ""
 
 
 def place_of(handler: Callable[..., Any], run_in: object) -> Place:

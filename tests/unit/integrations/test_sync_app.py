@@ -74,7 +74,7 @@ import os
 from streamfw import App
 from streamfw.errors import NotRunning
 from streamfw.integrations.sync import SyncApp
-events = SyncApp(App())
+events = SyncApp(App(broker="memory://"))
 events.publish("orders", 1)
 if os.fork() == 0:
     try:

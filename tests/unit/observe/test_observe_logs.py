@@ -61,11 +61,11 @@ async def test_start_and_stop_are_one_record_each_and_a_good_message_is_none(cap
     async def ship(order: int) -> None:
         handled.append(order)
 
-    app = App(ship, name="shop")
+    app = App(ship, name="shop", broker="memory://")
     with caplog.at_level(logging.INFO, "streamfw"):
         await ran(app, "orders", until=lambda: handled)
     start, stop = [record for record in caplog.records if record.name == "streamfw"]
-    assert start.getMessage() == "shop runs with 1 subscriber"
+    assert start.getMessage() == "shop runs with 1 subscriber on broker 'default' (memory://, from the code)"
     assert facts(start, "app", "brokers") == ("shop", {"default": "memory://"})
     assert stop.getMessage().startswith("shop has stopped: 1 acknowledged, 0 failed")
     assert facts(stop, "app", "acked", "retried", "dead", "lost") == ("shop", 1, 0, 0, 0)
@@ -387,12 +387,13 @@ def test_an_app_that_runs_logs_as_its_settings_say(form: str, level: str) -> Non
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, env=environ)
     assert done.returncode == 0, done.stderr
     written = done.stderr.splitlines()
+    start = "shop runs with 0 subscribers on broker 'default' (memory://, not configured)"
     if level == "error":
         assert written == []
     elif form == "json":
-        assert "shop runs with 0 subscribers" in [json.loads(line)["message"] for line in written]
+        assert start in [json.loads(line)["message"] for line in written]
     else:
-        assert any(line.endswith("INFO streamfw shop runs with 0 subscribers") for line in written)
+        assert any(line.endswith(f"INFO streamfw {start}") for line in written)
 
 
 def test_a_child_process_logs_in_the_form_of_its_parent() -> None:
