@@ -23,15 +23,23 @@ __all__ = ["connections_needed", "pool_mistakes", "room_warnings", "subscription
 LONGEST_NAME: Final = 2680  # an entry of a btree index has at most 2,704 bytes (a third of a page) with its header
 QUICK, SLOW = 3, 2  # shared sessions for short statements, and for slow work
 SHARED: Final = QUICK + SLOW + 3  # with those for publishing, listening and renewing
-# Free connections, and the limit. `reserved_connections` is new in PostgreSQL 16. `backend_type` is null for the
-# sessions of other roles.
+# The limit that leaves the fewest connections: their number, the limit, its kind, and its role or database. Those of a
+# role and a database do not hold for superusers. `reserved_connections` is new in PostgreSQL 16. `backend_type` is null
+# for the sessions of other roles.
 _ROOM = """
-select m.most - m.kept - (select count(*) from pg_stat_activity
+with used as (select usesysid, datid from pg_stat_activity
   where coalesce(backend_type = 'client backend', datid is not null and usesysid is not null
-    and pid not in (select pid from pg_stat_replication))), m.most
+    and pid not in (select pid from pg_stat_replication))),
+me as (select oid, rolname, rolconnlimit from pg_roles where rolname = session_user and not rolsuper)
+select m.most - m.kept - (select count(*) from used) as free, m.most, '', ''
 from (select sum(setting::int) filter (where name = 'max_connections') as most,
   sum(setting::int) filter (where name <> 'max_connections') as kept from pg_settings
-  where name in ('max_connections', 'superuser_reserved_connections', 'reserved_connections')) m"""
+  where name in ('max_connections', 'superuser_reserved_connections', 'reserved_connections')) m
+union all select rolconnlimit - (select count(*) from used where usesysid = me.oid), rolconnlimit, 'role',
+  quote_ident(rolname) from me where rolconnlimit >= 0
+union all select datconnlimit - (select count(*) from used where datid = d.oid), datconnlimit, 'database',
+  quote_ident(datname) from pg_database d, me where datname = current_database() and datconnlimit >= 0
+order by free limit 1"""
 
 
 def connections_needed(subscriptions: Sequence[Subscription], settings: Settings) -> int:
@@ -64,14 +72,18 @@ def _locked_claims(subscription: Subscription, settings: Settings) -> int:
 async def room_warnings(
     role: DedicatedConnection, subscriptions: Sequence[Subscription], settings: Settings
 ) -> list[str]:
-    """Warn if the server has too few free connections. Raises `BrokerError`."""
+    """Warn if the server, the role or the database has too few free connections. Raises `BrokerError`."""
     needed = connections_needed(subscriptions, settings)
-    free, most = await role.row(_ROOM)
+    free, most, kind, name = await role.row(_ROOM)
     if needed - 1 <= free:  # this connection is already open
         return []
+    owner, limit, mend = "the server", f"max_connections={most}", "max_connections"
+    if kind:
+        owner, limit = f"{kind} {name}", f"its connection limit of {most}"
+        mend = f"it with `alter {kind} {name} connection limit {most - free + needed - 1}`"
     return [
-        f"this app may open {needed} connections, and the server has {max(free, 0)} free of max_connections={most}: "
-        "raise max_connections, or run fewer processes or transactional workers"
+        f"this app may open {needed} connections, and {owner} has {max(free, 0)} free of {limit}: "
+        f"raise {mend}, or run fewer processes or transactional workers"
     ]
 
 

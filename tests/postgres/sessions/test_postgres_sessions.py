@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from typing import Any, Literal
 
 import asyncpg
@@ -210,6 +211,25 @@ async def test_too_few_connections_are_told_once_at_the_start(
     told = [record.getMessage() for record in caplog.records if "max_connections=" in record.getMessage()]
     assert len(told) == 1
     assert "may open 408 connections" in told[0]
+
+
+@pytest.mark.parametrize("kind", ["role", "database"])
+async def test_the_connection_limit_of_a_role_or_database_is_told(database: Postgres, kind: str) -> None:
+    role, many = f"few_{database.database}", [Subscription("q", workers=20, transactional=True)]
+    name = role if kind == "role" else database.database
+    await database.administer(
+        f"create role {role} login password '{database.password}' in role {database.user};"
+        f"alter {kind} {name} connection limit 12"
+    )
+    async with kit(database, url=replace(database, user=role).dsn) as on:
+        (warning,) = await on.connection.expect(many)
+    assert f"may open 28 connections, and {kind} {name} has " in warning
+    assert "free of its connection limit of 12" in warning
+    advice = warning.split("`")[1]
+    assert advice.startswith(f"alter {kind} {name} connection limit ")
+    async with kit(database, url=database.as_superuser().dsn) as on:
+        assert not await on.connection.expect(many), "no such limit holds for a superuser"
+    await database.administer(advice)
 
 
 async def test_a_driver_says_nothing_of_its_own_insides(on: Kit) -> None:
