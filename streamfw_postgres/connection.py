@@ -25,6 +25,7 @@ from streamfw.tables.routes import TableRoutes
 from streamfw.tables.source import RowSource
 from streamfw_postgres.advisory.locks import AdvisoryLocks
 from streamfw_postgres.advisory.source import AdvisorySource
+from streamfw_postgres.consume.first_groups import register_siblings
 from streamfw_postgres.consume.lease import LeaseSource
 from streamfw_postgres.consume.polling import Poller
 from streamfw_postgres.consume.queue_source import QueueSource
@@ -71,6 +72,7 @@ from .wal.rows import RowDecoder
 __all__ = ["PostgresConnection"]
 
 log = logging.getLogger("streamfw.postgres")
+_COPYING = 3600.0  # seconds that copying a backlog for the first groups may take
 
 
 def _addresses(subscription: Subscription) -> set[str]:
@@ -215,6 +217,7 @@ class PostgresConnection(
             await self._publishes.fetch(self.statements.orphans)
             await self._connect_or_release()
             warnings += await self._check_direct()
+            await register_siblings(self.shared("registering groups", _COPYING), self.settings.schema, subscriptions)
             self._unique.start_sweeping()
         return warnings
 

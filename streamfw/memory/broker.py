@@ -29,6 +29,7 @@ from streamfw.broker import (
     Subscription,
     UnitOfWork,
 )
+from streamfw.brokerkit.groups import sibling_groups
 from streamfw.deprecated.contracts import released_flags
 from streamfw.errors import (
     Blocked,
@@ -158,6 +159,12 @@ class MemoryConnection(
     def require_open(self) -> None:
         if self.closed:
             raise BrokerClosed("this memory broker's connection was closed")
+
+    async def expect(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
+        self.require_open()
+        for name, groups in sibling_groups(subscriptions).items():
+            self._store.register_all(name, groups)
+        return ()
 
     async def open(self, subscription: Subscription) -> Source:
         self.require_open()

@@ -22,6 +22,7 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
+from copy import copy
 from heapq import heappop, heappush
 from typing import Any
 
@@ -135,6 +136,14 @@ class Queue:
         heappush(self._returned, (stored.priority, stored.seq, stored))
         if self._waiting:
             self.wake()
+
+    def copy_from(self, other: Queue) -> int:
+        """Add copies of the messages of another queue. Return their bytes."""
+        dues = {seq: due for due, seq, _ in other._delayed}
+        messages = other.waiting_messages()
+        for stored in messages:
+            self.put(copy(stored), dues.get(stored.seq))
+        return sum(stored.size for stored in messages)
 
     def take(self, limit: int, max_bytes: int) -> list[Stored]:
         """Take up to `limit` messages with at most `max_bytes` together. A larger message comes alone."""
@@ -320,6 +329,15 @@ class Store:
             queue.group = group
             queues[group] = queue
         return queue
+
+    def register_all(self, name: str, groups: Sequence[str]) -> None:
+        """Register groups together. If they are the topic's first ones, each gets the earlier messages."""
+        kept = self.queues(name).get(UNCLAIMED)
+        for group in groups:
+            queue = self.register(name, group)
+            if kept is not None and queue is not kept:
+                self.bytes += queue.copy_from(kept)
+                self.count += len(kept)
 
     def has_groups(self, name: str) -> bool:
         """Return whether this topic has a group."""

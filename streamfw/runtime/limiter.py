@@ -103,6 +103,12 @@ class Limiter:
         for waiting in line:
             waiting.set()
 
+    def pause_of(self, message: Delivery) -> float:
+        """Return the seconds until the key of a waiting message may go on. 0.0 if it waits for a running handler."""
+        key = self._keys.get(message.key) if message.key is not None else None
+        pause = 0.0 if key is None else _pause(key.gates, asyncio.get_running_loop().time())
+        return pause if pause < math.inf else 0.0
+
     # -- for the source; see `Permits`
 
     @property

@@ -15,6 +15,7 @@ from streamfw.administration import Administration, DeadLetters, QueueStatus
 from streamfw.broker import Connection, Health, Source, Subscription
 from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.combining import Combined
+from streamfw.brokerkit.groups import sibling_groups
 from streamfw.brokerkit.leases.suspects import Neighbour
 from streamfw.errors import (
     BrokerClosed,
@@ -101,6 +102,14 @@ class SqlConnection(
     def new_source(self, subscription: Subscription, rows: SqlRows, lease: float) -> RowSource:
         """Return a source in the subscription's form."""
         return LeaseSource(self, self.database, self.standard, subscription, rows, lease, self._poll)
+
+    async def expect(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
+        """See `Connection.expect`."""
+        self.check_open()
+        standard = [one for one in subscriptions if not isinstance(one.source, QueueTable)]
+        for name, groups in sibling_groups(standard).items():
+            await self.database.write(partial(self.standard.register_all, name=name, groups=groups))
+        return ()
 
     async def open(self, subscription: Subscription) -> Source:
         """See `Connection.open`."""

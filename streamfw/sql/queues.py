@@ -21,6 +21,10 @@ _INSERT: Final = (
     "insert into streamfw_message (consumer, due, priority, created, copies, message_id, message_key, headers, body) "
     "values (?, ?, ?, ?, ?, ?, ?, ?, ?)"
 )
+_COPY_KEPT: Final = (
+    _INSERT.partition("values")[0] + "select ?, due, priority, created, coalesce(copies, id), message_id, message_key, "
+    "headers, body from streamfw_message where id in ({}) order by id"
+)
 _ABANDONED: Final = 3600 * SECOND  # until the reply inbox of a killed process is removed
 
 
@@ -61,6 +65,18 @@ class Queues:
             return known
         await session.run("insert into streamfw_consumer (queue, grp, seen) values (?, ?, ?)", [name, group, now])
         return (await self.groups(session, name))[group]
+
+    async def register_all(self, session: Session, name: str, groups: Sequence[str]) -> None:
+        """Register groups together. If they are the first ones, each gets what was kept."""
+        await self.dialect.take_turn(session, name)
+        kept = (await self.groups(session, name)).get("")
+        consumers = [await self.register(session, name, group) for group in groups]
+        if kept is None:
+            return
+        rows = await session.rows("select id from streamfw_message where consumer = ? order by id", [kept])
+        for some in chunks([row[0] for row in rows]):
+            for consumer in consumers[1:]:
+                await session.run(_COPY_KEPT.format(slots(some)), [consumer, *some])
 
     async def withdraw(self, session: Session, name: str, group: str) -> int:
         """See `Administration.withdraw`."""

@@ -180,6 +180,12 @@ class StandInConnection(MemoryConnection, SharedSources, JournalStore):
         await self.close_shared()
         await super().close()
 
+    async def expect(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
+        for one in subscriptions:  # before their groups exist, because a group without a route gets nothing
+            if not one.elsewhere:
+                self._stand_in.store.routes.add(one)
+        return await super().expect(subscriptions)
+
     async def open(self, subscription: Subscription) -> Source:
         self._stand_in.store.routes.add(subscription)
         if isinstance(subscription.source, Shared):
