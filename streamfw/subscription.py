@@ -56,9 +56,13 @@ class PumpControl(Protocol):
         """Remove and return matching deliveries that have not begun, in order. They are neither handled nor settled
         here. Running deliveries stay, and so do those that wait for a retry."""
 
-    def take_waiting(self, wanted: Callable[[Delivery], bool]) -> Sequence[Waiting]:
-        """Remove and return matching deliveries that wait for a retry, and all that are queued behind them. It also
-        works during a drain, but then the deliveries behind may be left to `Source.close`."""
+    def take_waiting(self, wanted: Callable[[Delivery], bool], for_room: bool = False) -> Sequence[Waiting]:
+        """Remove and return matching deliveries that wait for a retry or a limit, and all that are queued behind them.
+        It also works during a drain, but then the deliveries behind may be left to `Source.close`.
+
+        Those that wait for a limit have no pause, because their next owner asks the limit again. `for_room` gives them
+        a short one, or they would come back at once.
+        """
 
     def pause_left(self, delivery: Delivery) -> float:
         """Return the seconds until a retry that waits in the process is due, or 0. Valid from `Source.note_attempt`
@@ -232,7 +236,7 @@ class NoPump:
     def take_back(self, wanted: Callable[[Delivery], bool]) -> Sequence[Delivery]:
         return ()
 
-    def take_waiting(self, wanted: Callable[[Delivery], bool]) -> Sequence[Waiting]:
+    def take_waiting(self, wanted: Callable[[Delivery], bool], for_room: bool = False) -> Sequence[Waiting]:
         return ()
 
     def pause_left(self, delivery: Delivery) -> float:

@@ -66,6 +66,7 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         retry=True,
         delay=0.325,
         release=True,
+        release_keys=True,
         attempts="durable",
         dead_letter=True,
         ordered_by=frozenset({"key"}),

@@ -176,7 +176,9 @@ class PostgresBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         if form_of(subscription, self._settings.form) == "advisory":  # a crash leaves no trace
             ordered = subscription.ordered_by is not None
             limits = frozenset() if ordered else self._by_locks.limits
-            return msgspec.structs.replace(self._by_leases, attempts="process", retry=not ordered, limits=limits)
+            return msgspec.structs.replace(
+                self._by_leases, attempts="process", retry=not ordered, limits=limits, release_keys=True
+            )
         if subscription.ordered_by is None:
             return self._by_leases
         # Order by key together with row locks is refused with its reason, in `mistakes`.

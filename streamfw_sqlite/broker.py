@@ -51,6 +51,7 @@ class SqliteBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         retry=True,
         delay=1.3 * POLL,
         release=True,
+        release_keys=True,
         attempts="durable",
         dead_letter=True,
         ordered_by=frozenset({"key"}),

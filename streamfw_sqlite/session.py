@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sqlite3
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import ClassVar, TypeVar, cast
 
 from streamfw.sql.database import Dialect, Record, Work
@@ -34,6 +35,12 @@ class SqliteDialect(Dialect):
         """See `Dialect.on_conflict`."""
         changes = ", ".join([f"{column} = excluded.{column}" for column in replaced])
         return f"on conflict ({', '.join(key)}) do {f'update set {changes}' if changes else 'nothing'}"
+
+    def not_among(self, column: str, values: Collection[object]) -> tuple[str, list[object]]:
+        """See `Dialect.not_among`. A statement can have 32,766 values."""
+        if len(values) < 1000 or not all(isinstance(value, str | int) for value in values):
+            return super().not_among(column, values)
+        return f"{column} not in (select value from json_each(?))", [json.dumps(list(values))]
 
     def refusal(self, error: Exception) -> str | None:
         """See `Dialect.refusal`."""

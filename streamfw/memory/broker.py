@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import asynccontextmanager
+from typing import cast
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -28,8 +29,9 @@ from streamfw.broker import (
     Source,
     Subscription,
     UnitOfWork,
+    Waiting,
 )
-from streamfw.brokerkit.groups import sibling_groups
+from streamfw.brokerkit.leases.groups import sibling_groups
 from streamfw.deprecated.contracts import released_flags
 from streamfw.errors import (
     Blocked,
@@ -366,6 +368,26 @@ class MemorySource(Source):
         self._stopped = False
         self._closed = False
         queue.join(self, self._ordered or subscription.permits is not None)
+        self._pump = subscription.pump
+        self._pump.on_crowded = self._crowded
+
+    def _crowded(self) -> None:
+        asyncio.get_running_loop().call_soon(self._make_room)
+
+    def _make_room(self) -> None:
+        if not self._stopped:
+            self._put_back(self._pump.take_waiting(lambda _: True, for_room=True))
+
+    def _put_back(self, taken: Iterable[Waiting]) -> None:
+        """Return deliveries to the queue, with their attempts and pauses."""
+        now = self._store.clock()
+        for one in taken:
+            delivery, due = cast(MemoryDelivery, one.delivery), now + one.seconds if one.seconds else None
+            del self._out[delivery.tag]
+            delivery.stored.attempt = delivery.attempt - 1
+            if due is not None and one.holds_key:
+                self._queue.hold(delivery.key, due)
+            self._queue.put_back(delivery.stored, due)
 
     @property
     def in_work(self) -> int:
@@ -456,10 +478,12 @@ class MemorySource(Source):
         if self._closed:
             return
         self._closed = self._stopped = True
-        out, self._out = self._out, {}
-        for delivery in out.values():
+        out = list(self._out.values())
+        self._put_back(self._pump.take_waiting(lambda _: True) if self._ordered else ())
+        self._put_back([Waiting(delivery) for delivery in self._out.values()])
+        for delivery in out:
             delivery.lost = True
-            self._queue.put_back(delivery.stored)
+        self._pump.on_crowded = None
         self._queue.leave(self)
         self._connection.forget(self)
 

@@ -78,6 +78,7 @@ class Queue:
     __slots__ = (
         "_delayed",
         "_fresh",
+        "_held",
         "_largest",
         "_members",
         "_returned",
@@ -97,6 +98,7 @@ class Queue:
         self._fresh: deque[Stored] = deque()
         self._returned: list[tuple[int, int, Stored]] = []
         self._delayed: list[tuple[float, int, Stored]] = []
+        self._held: dict[str | None, float] = {}
         self._members: dict[object, bool] = {}
         self._waiting: dict[object, asyncio.Future[None]] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -137,6 +139,11 @@ class Queue:
         if self._waiting:
             self.wake()
 
+    def hold(self, key: str | None, due: float) -> None:
+        """Delay the messages of a key until `due`, when they are taken. They become due together, and so keep their
+        order."""
+        self._held[key] = due
+
     def copy_from(self, other: Queue) -> int:
         """Add copies of the messages of another queue. Return their bytes."""
         dues = {seq: due for due, seq, _ in other._delayed}
@@ -151,7 +158,7 @@ class Queue:
             self._promote()
         fresh = self._fresh
         count = min(limit, len(fresh))
-        if self._returned or count * self._largest > max_bytes:
+        if self._returned or self._held or count * self._largest > max_bytes:
             return self._take_merged(limit, max_bytes)
         popleft = fresh.popleft
         return [popleft() for _ in range(count)]
@@ -163,10 +170,17 @@ class Queue:
         while len(taken) < limit and (fresh or returned):
             from_heap = bool(returned) and (not fresh or returned[0][:2] < (0, fresh[0].seq))
             first = returned[0][2] if from_heap else fresh[0]
-            room -= first.size
-            if room < 0 and taken:
+            due = self._held.get(first.key)
+            if due is None and (room := room - first.size) < 0 and taken:
                 break
-            taken.append(heappop(returned)[2] if from_heap else fresh.popleft())
+            if from_heap:
+                heappop(returned)
+            else:
+                fresh.popleft()
+            if due is None:
+                taken.append(first)
+            else:
+                heappush(self._delayed, (due, first.seq, first))
         return taken
 
     @property
@@ -255,6 +269,8 @@ class Queue:
         delayed, now = self._delayed, self.clock()
         while delayed and delayed[0][0] <= now:
             stored = heappop(delayed)[2]
+            if self._held and self._held.get(stored.key, now) <= now:
+                self._held.pop(stored.key, None)
             heappush(self._returned, (stored.priority, stored.seq, stored))
 
 

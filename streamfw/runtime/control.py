@@ -165,10 +165,13 @@ class Control(ABC):
         self._subtract_in_flight(len(taken))
         return taken
 
-    def take_waiting(self, wanted: Callable[[Delivery], bool]) -> Sequence[Waiting]:
+    def take_waiting(self, wanted: Callable[[Delivery], bool], for_room: bool = False) -> Sequence[Waiting]:
         held = self.worker_pool.shelf is not None
         self.worker_pool.hold()
-        taken = self.lanes.take_waiting(wanted)
+        limiter = self.plan.limiter
+        taken = self.lanes.take_waiting(
+            wanted, limiter.send_away if for_room and limiter is not None else lambda _: 0.0
+        )
         lanes = {one.delivery.lane for one in taken if one.holds_key}
         self.in_flight -= len(taken)
         behind = self.take_back(lambda delivery: delivery.lane in lanes)

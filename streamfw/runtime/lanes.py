@@ -157,16 +157,21 @@ class Lanes:
             self._unhold(delivery)
         return gone, self.reopen([delivery for delivery in gone if self.has_lane(delivery)])
 
-    def take_waiting(self, wanted: Callable[[Delivery], bool]) -> list[Waiting]:
+    def take_waiting(
+        self, wanted: Callable[[Delivery], bool], for_limit: Callable[[Delivery], float] = lambda _: 0.0
+    ) -> list[Waiting]:
         """Stop waiting for matching deliveries. Return them with the rest of their pauses. Call `take_parked` first.
 
-        Those that wait for a limit without a lane stay: they may wait for a running handler, and not for their timer.
+        `for_limit` returns the pause of one that waits for a limit, which does not end by its timer.
         """
-        now = self._clock()
         taken = {
-            key: Waiting(delivery, max(0.0, due - now), delivery.lane is not None and key not in self._passed)
-            for key, (_, delivery, due) in self._timers.items()
-            if (key in self.retries or delivery.lane is not None) and not delivery.lost and wanted(delivery)
+            key: Waiting(
+                delivery,
+                self.pause_left(delivery) if key in self.retries else for_limit(delivery),
+                delivery.lane is not None and key not in self._passed,
+            )
+            for key, (_, delivery, _) in self._timers.items()
+            if not delivery.lost and wanted(delivery)
         }
         self.cancel(lambda delivery: id(delivery) in taken)
         return list(taken.values())

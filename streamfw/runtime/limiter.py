@@ -36,19 +36,21 @@ _INTERRUPTED = 0.05  # seconds until a message whose worker had to stop waiting 
 _MANY = 1000  # keys from which unused ones are looked for
 _CALLED = 1.0  # seconds after which a resumed message may have left the process, so the next one is resumed
 _SOON = 0.25  # seconds of work whose keys are reserved together
+_AWAY, _LONGEST_AWAY, _APART = 1.0, 60.0, 0.005  # seconds; see `Limiter.send_away`
 _INSTANT = 1e-6  # the shortest timer
 
 
 class _Key:
     """The gates of one key, and its waiting messages. `called` was resumed and has not begun yet."""
 
-    __slots__ = ("called", "gates", "parked", "timer")
+    __slots__ = ("away_until", "begun_at", "called", "gates", "parked", "timer")
 
     def __init__(self, name: str, limits: Iterable[Limit]) -> None:
         self.gates = [Gate(limit, name) for limit in limits]
         self.parked: OrderedDict[int, Delivery] = OrderedDict()
         self.called: Delivery | None = None
         self.timer: asyncio.TimerHandle | None = None
+        self.begun_at = self.away_until = -math.inf
 
 
 class Limiter:
@@ -103,11 +105,24 @@ class Limiter:
         for waiting in line:
             waiting.set()
 
-    def pause_of(self, message: Delivery) -> float:
-        """Return the seconds until the key of a waiting message may go on. 0.0 if it waits for a running handler."""
+    def send_away(self, message: Delivery) -> float:
+        """Forget a waiting message that goes back to its source, and return its pause there.
+
+        It is short, because a deploy may raise the limit. The messages of a key come back one after another, at about
+        the pace of the key.
+        """
+        if message.key is None or (key := self._keys.get(message.key)) is None:
+            return _AWAY
+        now = asyncio.get_running_loop().time()
+        key.parked.pop(id(message), None)
+        pause = max(_AWAY, _timed_pause(key.gates, now), key.away_until - now + min(_APART, now - key.begun_at))
+        key.away_until = now + min(pause, _LONGEST_AWAY)
+        return math.ceil(4 * (key.away_until - now)) / 4  # equal pauses can share a statement
+
+    def waits_long(self, message: Delivery) -> bool:
+        """Return whether the rate of its key keeps a message waiting for more than a second."""
         key = self._keys.get(message.key) if message.key is not None else None
-        pause = 0.0 if key is None else _pause(key.gates, asyncio.get_running_loop().time())
-        return pause if pause < math.inf else 0.0
+        return key is not None and _timed_pause(key.gates, asyncio.get_running_loop().time()) > _AWAY
 
     # -- for the source; see `Permits`
 
@@ -159,6 +174,7 @@ class Limiter:
                         gate.begin(now)
                     if key is not None:
                         self._recent.append(now)
+                        key.begun_at = now
                         key.parked.pop(id(message), None)
                         self._call_next(key)
                     return True
@@ -242,6 +258,11 @@ class Limiter:
 
 def _pause(gates: Sequence[Gate], now: float) -> float:
     return max([gate.pause(now) for gate in gates], default=0.0)
+
+
+def _timed_pause(gates: Sequence[Gate], now: float) -> float:
+    """Like `_pause`, without the gates that wait for a running handler."""
+    return max([pause for gate in gates if (pause := gate.pause(now)) < math.inf], default=0.0)
 
 
 def _is_used(key: _Key, now: float) -> bool:

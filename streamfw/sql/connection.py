@@ -15,7 +15,7 @@ from streamfw.administration import Administration, DeadLetters, QueueStatus
 from streamfw.broker import Connection, Health, Source, Subscription
 from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.combining import Combined
-from streamfw.brokerkit.groups import sibling_groups
+from streamfw.brokerkit.leases.groups import sibling_groups
 from streamfw.brokerkit.leases.suspects import Neighbour
 from streamfw.errors import (
     BrokerClosed,

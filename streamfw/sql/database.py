@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import zlib
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence, Sized
+from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence, Sized
 from logging import Logger
 from typing import Any, ClassVar, Protocol, TypeAlias, TypeVar
 
@@ -100,6 +100,10 @@ class Dialect(ABC):
     def null_range(self, column: str) -> str:
         """Return the condition that a time is null, for a query that reads an index in the order of that column."""
         return f"{column} is null"
+
+    def not_among(self, column: str, values: Collection[object]) -> tuple[str, list[object]]:
+        """Return the condition that a column has none of these values, however many they are, and its values."""
+        return f"{column} not in ({slots(values)})", list(values)
 
     def delete(self, table: str, index: str | None = "primary") -> str:
         """Return the beginning of a deletion; see `indexed`."""

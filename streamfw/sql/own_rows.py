@@ -8,7 +8,7 @@ from functools import cached_property
 
 import msgspec
 
-from streamfw.brokerkit.leases.rows import Claim
+from streamfw.brokerkit.leases.rows import Claim, RowId
 from streamfw.brokerkit.leases.table import BACK, DEAD, DEFER, DONE, RETRY, Ending, letter_headers
 from streamfw.errors import BrokerRefused
 from streamfw.message import Outgoing
@@ -89,17 +89,22 @@ def _text(value: object) -> str:
     return value.hex() if isinstance(value, bytes) else str(value)
 
 
-def due_rows(layout: Layout, now: int, ordered: bool) -> tuple[str, list[object]]:
+def due_rows(layout: Layout, now: int, ordered: bool, retries_hold_key: bool = True) -> tuple[str, list[object]]:
     """Return the condition that a row does not wait for its time, nor if `ordered` for an earlier one of its key."""
     due, values = layout.passed("due", now)
     if not ordered or not values:
         return due, values
-    key, outer = layout.sql_of("key"), ", ".join([f"{layout.sql}.{column}" for column in layout.sequence])
-    earlier = f"{key} = {layout.sql}.{key} and ({', '.join(layout.sequence)}) < ({outer})"
+    key, waits = layout.sql_of("key"), f"not {due}"
+    same_key = f"{key} = {layout.sql}.{key}"
     if (exact := layout.roles["key"].exact) != key:
-        earlier += f" and {exact} = {exact.replace(key, f'{layout.sql}.{key}', 1)}"
-    waits = f"select 1 from {layout.sql} earlier where {earlier} and {layout.mine} and not {due}"
-    return f"{due} and not exists ({waits})", [*values, *layout.values, *values]
+        same_key += f" and {exact} = {exact.replace(key, f'{layout.sql}.{key}', 1)}"
+    if not retries_hold_key and "attempts" in layout.roles:
+        waits += f" and coalesce({layout.sql_of('attempts')}, 0) = 0"
+    itself = " and ".join([f"{column} = {layout.sql}.{column}" for column in layout.ids])
+    # It stops at the row itself. For a comparison with the outer row, MySQL would read all rows of the key.
+    first = f"select {itself} from {layout.sql} earlier where {same_key} and {layout.mine} and ({itself} or {waits})"
+    first += f" order by {key}, {', '.join(layout.sequence)} limit 1"
+    return f"{due} and coalesce(({first}), 1)", [*values, *layout.values, *values]
 
 
 class OwnRows(SqlRows):
@@ -110,7 +115,7 @@ class OwnRows(SqlRows):
         return selected(self.layout)
 
     def _ready(self, now: int) -> tuple[str, list[object]]:
-        return due_rows(self.layout, now, self._ordered)
+        return due_rows(self.layout, now, self._ordered, self._subscription.retries_hold_key)
 
     async def _rows_of(self, session: Session, records: Sequence[Record], claim: Claim) -> list[TableRow]:
         layout, subscription = self.layout, self._subscription
@@ -155,6 +160,8 @@ class OwnRows(SqlRows):
         table, now = self.layout.table, await session.now()
         copies = kind == DEAD and table.dead is None and table.on_dead is None
         own = {DONE: table.on_done, DEAD: table.on_dead, RETRY: table.on_retry, DEFER: table.on_retry}.get(kind)
+        if own is None and not copies and kind != DONE:
+            return await self._change_alike(session, endings, now)
         for one in endings:
             if copies:
                 await self._copy(session, one)
@@ -166,6 +173,15 @@ class OwnRows(SqlRows):
                 await session.run(*self._own_statement(own, one))
             if removes:
                 await self._change(session, sql, values, [one.row.id])
+
+    async def _change_alike(self, session: Session, endings: Sequence[Ending[TableRow]], now: int) -> None:
+        alike: dict[tuple[str, tuple[object, ...]], list[RowId]] = {}
+        for one in endings:
+            sql, values = self._changes(one, now)
+            alike.setdefault((sql, tuple(values)), []).append(one.row.id)
+        for (sql, same), ids in alike.items():
+            if sql:
+                await self._change(session, sql, same, ids)
 
     def _changes(self, one: Ending[TableRow], now: int) -> tuple[str, list[object]]:
         roles = self.layout.roles

@@ -59,6 +59,8 @@ class SqlRows(FencedRows):
         self._ordered = subscription.ordered_by is not None
         self._step = 1000 if len(layout.ids) == 1 else 200
         self.open: Mapping[RowId, TableRow] = {}
+        self.passed: Collection[object] = ()
+        """The keys that the last claim has passed over."""
 
     @abstractmethod
     def _ready(self, now: int) -> tuple[str, list[object]]:
@@ -100,10 +102,10 @@ class SqlRows(FencedRows):
             await self._dialect.take_turn(session, f"{layout.sql} {layout.values}")
         now = await session.now()
         (ready, times), (free, until) = self._ready(now), layout.passed("leased_until", now)
-        where, values = f"{layout.wanted} and {ready} and {free}", [*layout.values, *times, *until]
-        if self._ordered and (keys := await self._held_keys(session, now, spared, ours)):
-            key = layout.roles["key"].exact
-            where, values = f"{where} and ({key} is null or {key} not in ({slots(keys)}))", [*values, *keys]
+        self.passed = await self._held_keys(session, now, spared, ours) if self._ordered else ()
+        others, keys = self._of_other_keys(self.passed) if self.passed else ("1 = 1", [])
+        # Keys come before `ready`, which may have a subquery.
+        where, values = f"{layout.wanted} and {others} and {ready} and {free}", [*layout.values, *keys, *times, *until]
         if self._dialect.lock:
             records = await self._lock_next(session, where, values, want, inline, spared)
         else:
@@ -112,6 +114,12 @@ class SqlRows(FencedRows):
             if spared:
                 records = [record for record in records if layout.id_of(record) not in spared][:want]
         return await self._rows_of(session, records, claim) if records else []
+
+    def _of_other_keys(self, keys: Collection[object]) -> tuple[str, list[object]]:
+        """Return the condition for rows that have none of these keys, with its values."""
+        key = self.layout.roles["key"].exact
+        other, values = self._dialect.not_among(key, keys)
+        return f"({key} is null or {other})", values
 
     async def _held_keys(self, session: Session, now: int, spared: Spared, ours: Collection[RowId]) -> list[object]:
         layout, keys = self.layout, set[object](spared.values()) - {None}

@@ -17,6 +17,7 @@ from streamfw.brokerkit.leases.table import BACK, DEAD, DONE, Ending, letter_hea
 from streamfw.tables.rows import Spared, TableRow, attempts_after
 
 from .database import SECOND, Record, Session, chunks, slots
+from .passed_keys import PassedKeys
 from .rows import SqlRow, SqlRows
 
 __all__ = ["StandardRows"]
@@ -34,6 +35,7 @@ class StandardRows(SqlRows):
     )
     _also_leased = f"recovered = {_RECOVERED}, "
     _look_at = 0.0
+    _passed_keys: PassedKeys | None = None
 
     @property
     def consumer(self) -> int:
@@ -42,6 +44,21 @@ class StandardRows(SqlRows):
 
     def _ready(self, now: int) -> tuple[str, list[object]]:
         return self._dialect.null_range("due"), []
+
+    def _of_other_keys(self, keys: Collection[object]) -> tuple[str, list[object]]:
+        others, values = super()._of_other_keys(keys)
+        if self._dialect.lock:  # with several writers, a row may be committed before a mark
+            return others, values
+        if self._passed_keys is None or self._passed_keys.consumer != self.consumer:
+            self._passed_keys = PassedKeys(self._dialect, self.consumer)
+        behind, more = self._passed_keys.behind(keys)
+        return f"{behind} and {others}", [*more, *values]
+
+    async def claim(self, want: int, inline: int, claim: Claim, spared: Spared) -> list[TableRow]:
+        """See `Rows.claim`."""
+        if self.passed and self._passed_keys is not None and self._passed_keys.lasting:
+            await self._database.read(self._passed_keys.mark)
+        return await super().claim(want, inline, claim, spared)
 
     async def advance(self, session: Session) -> bool:
         """See `SqlRows.advance`."""

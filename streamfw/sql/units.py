@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections.abc import Sequence
-from typing import Self, cast
+from itertools import takewhile
+from typing import Final, Self, cast
 
 from streamfw.broker import Delivery, Settlement, Subscription
 from streamfw.brokerkit.cancellation import to_its_end
+from streamfw.brokerkit.leases.claims import Claimed
 from streamfw.brokerkit.leases.source import Home
 from streamfw.errors import LeaseLost, PublishError
 from streamfw.message import Outgoing
 from streamfw.outcome import Ack, Outcome
 from streamfw.store.transactions import UnitOfWork
-from streamfw.tables.rows import TableRow
+from streamfw.tables.rows import Spared, TableRow
 from streamfw.tables.source import RowSource
 from streamfw.unit_of_work import too_late
 
@@ -22,6 +26,9 @@ from .rows import SqlRows
 from .standard_rows import StandardRows
 
 __all__ = ["LeaseSource", "SqlUnit"]
+
+_STALLED: Final = 0.5  # seconds after its claim from which a row shows that its key does not advance
+_SLOW: Final = 0.02  # seconds of a claim
 
 
 class SqlUnit(UnitOfWork):
@@ -156,6 +163,32 @@ class LeaseSource(RowSource):
         self.rows, self.store = rows, (home, database, queues)
         self._outcomes.ends_late = isinstance(rows, StandardRows) and not subscription.transactional
         rows.open = self.out.rows
+        self._rest_until = 0.0
+
+    def _spared(self) -> Spared:
+        """Also pass over keys that do not advance. Not over all busy ones, because a claim reads their backlog."""
+        spared, before = super()._spared(), time.monotonic() - _STALLED
+        if not self._ordered:
+            return spared
+        old = takewhile(lambda row: row.leased_at is not None and row.leased_at[1] < before, self.out.rows.values())
+        holding = {row.key: row.id for row in old if self.subscription.retries_hold_key or row.id not in self._retried}
+        busy = self.out.busy_keys(()) if holding else ()
+        return {**spared, **{row_id: key for key, row_id in holding.items() if key in busy}}
+
+    async def _may_claim(self) -> bool:
+        if (rest := self._rest_until - time.monotonic()) > 0:
+            await self._store_put_back()
+            await self._idle(asyncio.get_running_loop().time() + rest)
+            return False
+        return await super()._may_claim()
+
+    async def _claim(self, limit: int, max_bytes: int) -> Claimed[TableRow]:
+        """After a slow claim that has only passed over other keys, leave most of the time to the database."""
+        began = time.monotonic()
+        claimed = await super()._claim(limit, max_bytes)
+        if self.rows.passed and not claimed.some and (took := time.monotonic() - began) > _SLOW:
+            self._rest_until = time.monotonic() + min(4 * took, 1.0)
+        return claimed
 
     def transaction(self, deliveries: Sequence[Delivery]) -> SqlUnit:
         """See `Source.transaction`."""

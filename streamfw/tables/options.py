@@ -128,6 +128,7 @@ class QueueTable(_Table, frozen=True, kw_only=True, repr_omit_defaults=True, for
             settlement="grouped" if locks else "immediate",
             # A retry that waited in the process would keep the transaction of its claim open.
             retry=locks or (bool(self.due or self.on_retry) and subscription.ordered_by is None),
+            release_keys=not locks,
             attempts="durable" if self.form == "lease" and self.attempts is not None else "process",
             ordered_by=frozenset() if locks and subscription.ordered_by is None else frozenset({"key"}),
             limits=frozenset(),

@@ -1,12 +1,11 @@
 """Source for a table with columns by role, in every form.
 
-With order by key, a claim takes the first rows of keys that no other claim holds. Their retries wait in the process. If
-they leave no room for other keys, they go back into the table, where a row that is not due holds back its key.
+With order by key, a claim takes the first rows of keys that no other claim holds. Their retries wait in the process, or
+in the table (`put_back`), where a row that is not due holds back its key.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from typing import Final, cast
 
@@ -15,7 +14,7 @@ from streamfw.brokerkit.leases.claims import Claims
 from streamfw.brokerkit.leases.outcomes import Outcomes
 from streamfw.brokerkit.leases.rows import Claim, OpenRows, RowId
 from streamfw.brokerkit.leases.source import Home, TableSource
-from streamfw.brokerkit.leases.table import BACK, DEFER, Ending, ending
+from streamfw.brokerkit.leases.table import BACK, Ending, ending
 from streamfw.errors import BrokerRefused, SettleError
 from streamfw.outcome import ACK, RELEASE
 
@@ -113,34 +112,18 @@ class RowSource(TableSource[TableRow]):
         self.retries = Retries(table.attempts is not None, table.stores_pauses)
         self._claimer = _RowClaims(rows, self.retries, self.out, self._outcomes, subscription, lease, max_body)
         self._retried: set[RowId] = set()
-        self._put_back: list[Ending[TableRow]] = []
+        self._stores_pauses = self._ordered and table.due is not None and table.attempts is not None
         if table.form != "rowlock":
             self.pump.on_crowded = self._crowded
 
-    def _crowded(self) -> None:
-        asyncio.get_running_loop().call_soon(self._make_room)
-
-    def _make_room(self) -> None:
-        """Take waiting retries from the pump. They are stored before the next claim."""
-        if self.isolation.waiting:  # these may be later rows of the same keys
-            return
-        for delivery, seconds, _ in self.pump.take_waiting(lambda _: True):
-            self.put_back(cast(TableRow, delivery), seconds)
-
-    def put_back(self, row: TableRow, seconds: float) -> None:
-        """Return a row that has left the pump to the table, before the next claim. It is due in `seconds`."""
-        self._put_back.append(Ending(row, DEFER if seconds else BACK, seconds, RELEASE))
-        self._broken_lanes.add(row.lane)
-        self.wake()
+    async def _store(self, endings: Sequence[Ending[TableRow]]) -> None:
+        self.retries.note(endings)
+        await super()._store(endings)
 
     async def _end_what_was_lost(self) -> None:
         self._lost_unbegun += self._claimer.abandoned
         self._claimer.abandoned = []
         await super()._end_what_was_lost()
-        if endings := self._put_back[:]:
-            self.retries.note(endings)
-            await self._outcomes.end(endings)
-            del self._put_back[: len(endings)]
 
     def _spared(self) -> Spared:
         """Also pass over rows that wait for a retry here, so that their keys can go on."""

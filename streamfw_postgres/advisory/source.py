@@ -1,13 +1,13 @@
 """Source for the advisory form on the standard table.
 
 With order by key, a claim locks the keys of the first rows, and goes on with keys that it has. It passes over a key
-that has many open rows or waits for a retry. The table has no index by key, so it reads all waiting rows of such keys,
-and of those that other processes have. A claim that found nothing in this way is not repeated for a while.
+that has many open rows or waits for a retry, here or in ``held_key``. The table has no index by key, so it reads all
+waiting rows of such keys, and of those that other processes have. A claim that found nothing in this way is not
+repeated for a while.
 """
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Mapping, Sequence
 from typing import cast
@@ -17,7 +17,6 @@ import asyncpg
 from streamfw.broker import Delivery, Subscription
 from streamfw.brokerkit.leases.rows import Claim, RowId
 from streamfw.brokerkit.leases.table import Table
-from streamfw.tables.retries import Retries
 from streamfw_postgres.consume.claiming import Claimer
 from streamfw_postgres.consume.deliveries import PostgresDelivery
 from streamfw_postgres.consume.host import Host
@@ -54,12 +53,19 @@ class AdvisorySource(QueueSource):
         super().__init__(connection, subscription, consumer, lease, self._advisory)
         self._claimer.source, self._ordered = self, subscription.ordered_by is not None
         self._of_row: dict[RowId, tuple[int | None, ...]] = {}
-        self._retries = Retries(counts=True, pauses=False)
         self._retried: set[RowId] = set()
         self._passed: set[str | None] = set()
         self._scan_at = 0.0
+        self.pump.on_crowded = self._crowded
+        self._note_consumer()
+
+    def _note_consumer(self) -> None:
         if self._ordered:
-            self.pump.on_crowded = self._crowded
+            self._messages.holder = self._claimer.consumer, 0
+
+    async def _register(self) -> None:
+        await super()._register()
+        self._note_consumer()
 
     def _new_table(self, lease: float) -> Table[PostgresDelivery]:
         role = self._locks.role
@@ -80,14 +86,15 @@ class AdvisorySource(QueueSource):
                 self._crowded()
                 return [], False
             self._of_row = {row_id: locks for row_id, locks in self._of_row.items() if row_id in self.out.rows}
-            spared = {**dict.fromkeys(self.out.rows), **self._spared(), **self._retries.spared()}
+            spared = {**dict.fromkeys(self.out.rows), **self._spared()}
             if self._ordered:
                 ids = await self._lock_keys(min(want, max(1, room // 2)), spared)
             else:
                 ranges = self._range_starts.ranges(time.monotonic())
                 values = self._claimer.consumer, min(want, room), list(spared), *ranges
                 ids = self._noted(await self._locks.lock(self._advisory.lock_rows, *values))
-            return await self._locks.role.fetch(self._advisory.read, ids, inline) if ids else [], bool(ids)
+            read = self._advisory.read_ordered if self._ordered else self._advisory.read
+            return await self._locks.role.fetch(read, ids, inline) if ids else [], bool(ids)
 
     async def _lock_keys(self, want: int, spared: Mapping[RowId, str | None]) -> list[int]:
         began, self._passed = time.monotonic(), self._busy_keys()
@@ -127,19 +134,6 @@ class AdvisorySource(QueueSource):
         """See `Source.note_attempt`."""
         super().note_attempt(delivery)
         self._retried.add(cast(PostgresDelivery, delivery).id)
-
-    def _crowded(self) -> None:
-        asyncio.get_running_loop().call_soon(self._make_room)
-
-    def _make_room(self) -> None:
-        """Let go of waiting retries. This process keeps their pauses, but another one may begin them earlier."""
-        for delivery, seconds, _ in self.pump.take_waiting(lambda _: True):
-            row = cast(PostgresDelivery, delivery)
-            self._retries.pause(row, seconds)
-            self._broken_lanes.add(row.lane)
-            self._outcomes.forget([row])
-            self._locks.settled()
-            self.wake()
 
     def _after_settling(self) -> None:
         super()._after_settling()

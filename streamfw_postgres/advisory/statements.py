@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from streamfw_postgres.consume.keyed_statements import PUT_BACK
 from streamfw_postgres.consume.statements import Statements
 from streamfw_postgres.history.tables import History, removing
 from streamfw_postgres.rowlock.statements import LockStatements
@@ -11,6 +12,15 @@ from streamfw_postgres.schema.row_locks import ROW_LOCK_SQL
 __all__ = ["AdvisoryStatements"]
 
 _LOCK = ROW_LOCK_SQL.format(q="q")
+_NOT_HELD = """(select false from {{schema}}.held_key h
+  where h.consumer = {q}.consumer and h.key_hash = hashtextextended({q}.key, 0) and h.until > now()) is null"""
+# No member ends the holds of this form, so a new one removes those that are over.
+_FORGET_HOLDS = """,
+over as (
+  delete from {schema}.held_key where consumer = $1 and key_hash = any(array(
+    select h.key_hash from {schema}.held_key h
+    where h.consumer = $1 and h.until <= now() and exists (select from back where holds)
+      and h.key_hash not in (select hashtextextended(key, 0) from back where holds) for update skip locked)))"""
 _OURS = "{schema}.message where id = any($1::bigint[]) and 0 = any($2::bigint[])"
 
 # $1 consumer, $2 limit, $3 ids to leave alone, $4..$6 the ranges. Returns lock, key and id. ``offset 0`` keeps the
@@ -31,7 +41,8 @@ _LOCK_KEYS = f"""
 with first as materialized (
   select q.priority, q.id, q.key, q.tableoid from {{schema}}.message q
   where q.consumer = $1 and q.run_at is null and q.id not in (select unnest($3::bigint[]))
-    and (q.key is null or q.key not in (select unnest($4::text[])))
+    and (q.key is null or q.key not in (select unnest($4::text[])) and (
+      not exists (select from {{schema}}.held_key h where h.consumer = $1) or {_NOT_HELD.format(q="q")}))
   order by q.priority, q.id limit $2),
 keys as materialized (
   select case when pg_try_advisory_lock(lock) then lock end as lock, key from (
@@ -58,6 +69,10 @@ class AdvisoryStatements(Statements):
     def __init__(self, schema: str, history: History | None) -> None:
         super().__init__(schema, history)
         self.lock_rows, self.lock_keys, self.read = (placed(sql, schema) for sql in (_LOCK_ROWS, _LOCK_KEYS, _READ))
+        # The last owner of a key may have put it back after the snapshot in which it was locked.
+        self.read_ordered = placed(f"{_READ} and {_NOT_HELD.format(q='m')}", schema)
+        put_back = PUT_BACK.replace("{ours}", "u.token = $2::bigint").replace("{more}", _FORGET_HOLDS)
+        self.put_back = placed(put_back, schema)
         self.ack = placed(removing(f"delete from {_OURS}", history, "g.attempt + 1"), schema)
         self.settle_others = LockStatements(schema, history).not_acked
         self.ours = placed(f"select id from {_OURS}", schema)

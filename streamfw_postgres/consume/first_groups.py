@@ -9,7 +9,7 @@ from typing import Final
 import asyncpg
 
 from streamfw.broker import Subscription
-from streamfw.brokerkit.groups import sibling_groups
+from streamfw.brokerkit.leases.groups import sibling_groups
 from streamfw.shared.options import Shared
 from streamfw_postgres.log.options import Log
 from streamfw_postgres.log.tables import INTAKE

@@ -79,15 +79,17 @@ TICK = f""",
 END_HOLDS = f"delete from {{schema}}.held_key h where {_OVER}"
 
 # $1 consumer, $2 the member's token, $3 ids, $4 tokens, $5 next attempts, $6 seconds, $7 whether the key waits too.
+# Returns our ids.
 PUT_BACK = """
 with back as (
   update {schema}.message m set token = 0, lease_until = '-infinity', attempt = u.attempt - 1,
     recovered = m.recovered % 100,
     run_at = case when u.after > 0 and not u.holds then now() + u.after * interval '1 s' end
   from unnest($3::bigint[], $4::bigint[], $5::int[], $6::float8[], $7::bool[]) u (id, token, attempt, after, holds)
-  where m.id = u.id and m.token = u.token
-    and exists (select from {schema}.member o where o.consumer = $1 and o.token = $2)
-  returning m.key, u.after, u.holds)
-insert into {schema}.held_key (consumer, key_hash, until)
-select $1, hashtextextended(key, 0), now() + max(after) * interval '1 s' from back where holds group by 2
-on conflict (consumer, key_hash) do update set until = excluded.until"""
+  where m.id = u.id and {ours} returning m.id, m.key, u.after, u.holds),
+held as (
+  insert into {schema}.held_key (consumer, key_hash, until)
+  select $1::int, hashtextextended(key, 0), now() + max(after) * interval '1 s' from back where holds group by 2
+  on conflict (consumer, key_hash) do update set until = excluded.until){more}
+select array(select id from back)"""
+OF_MEMBER = "m.token = u.token and exists (select from {schema}.member o where o.consumer = $1 and o.token = $2)"

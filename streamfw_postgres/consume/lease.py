@@ -13,9 +13,13 @@ __all__ = ["LeaseSource"]
 class LeaseSource(QueueSource):
     """One subscription to a queue, in the lease form."""
 
+    async def begin(self) -> None:
+        """See `TableSource.begin`."""
+        self.pump.on_crowded = self._crowded
+        await super().begin()
+
     async def _claim(self, limit: int, max_bytes: int) -> Claimed[PostgresDelivery]:
         if self._shards is None:
             return await self._claimer.claim(limit, max_bytes)
         async with self._shards.claiming:
-            await self._put_back.store(self._shards.member)
             return await self._claimer.claim(limit, max_bytes)

@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import cast
 
-from streamfw.broker import Delivery, Health, Settlement, Subscription, UnitOfWork
+from streamfw.broker import Delivery, Health, Settlement, Subscription, UnitOfWork, Waiting
 from streamfw.brokerkit.leases.claims import Claimed
 from streamfw.brokerkit.leases.rows import RowId
 from streamfw.brokerkit.leases.source import CLOSING, TableSource
@@ -36,7 +36,6 @@ from .keyed_claims import KeyedClaims
 from .keyed_starts import KeyedStarts
 from .neighbours import Neighbours
 from .polling import GATHER
-from .put_back import PutBack
 from .range_starts import RangeStarts
 from .settling import LOCK_TIMEOUT, MessageTable
 from .shards import Shards
@@ -85,8 +84,7 @@ class QueueSource(TableSource[PostgresDelivery]):
         self._shards = self._new_shards(consumer, lease) if ordered or permits is not None else None
         if self._shards is not None and isinstance(self._range_starts, KeyedStarts):
             self._claimer.keyed = KeyedClaims(self._claims, sql, self.out, self._range_starts, self._shards)
-            self.pump.on_crowded = self._shards.crowded
-        self._put_back = PutBack(self._settles, sql.put_back, self._outcomes)
+        self._stores_pauses = subscription.ordered_by is not None
         self._depth = DepthGauge(upkeep)
         self._depth.consumer = consumer
         self._ticks = Ticks(self._claimer, connection.poller, connection.looking, self._signal.set)
@@ -230,7 +228,7 @@ class QueueSource(TableSource[PostgresDelivery]):
         """Claim from the new shards, from the beginning of the queue."""
         assert self._shards is not None
         if self._shards.keyed:
-            self._messages.member = self._shards.member
+            self._messages.member = self._messages.holder = self._shards.member
             self._range_starts.clear()
         self._look, self._ticks.at = True, 0.0
         self._signal.set()
@@ -241,20 +239,15 @@ class QueueSource(TableSource[PostgresDelivery]):
         log.warning("%r: other processes have its keys now; what is out is lost", self.subscription)
         self.lost(self.out.lose(list(self.out.rows.values())))
 
-    async def _give_back_unbegun(self, ids: set[int] | None) -> None:
-        """Give back those of these rows that do not run, so that other processes can have them. None: the waiting
-        retries, so that other keys have room."""
-        assert self._shards is not None
-        staying = {suspect.lane for suspect in self.isolation.waiting} - {None}  # the pump does not have them yet
+    async def _give_back_unbegun(self, ids: set[int]) -> None:
+        """Give back those of these rows that do not run, so that other processes can have them."""
 
         def wanted(delivery: Delivery) -> bool:
-            return (ids is None or cast(PostgresDelivery, delivery).id in ids) and delivery.lane not in staying
+            return cast(PostgresDelivery, delivery).id in ids
 
         if self._keyed:
-            self._put_back.take(self.pump, wanted, unbegun=ids is not None)
-            await self._put_back.store(self._shards.member)
-            self._after_settling()
-            self._wake_for_returned()
+            self.put_back([*self.pump.take_waiting(wanted), *map(Waiting, self.pump.take_back(wanted))])
+            await self._store_put_back()
         elif taken := self.pump.take_back(wanted):
             await self.settle([Settlement(delivery, RELEASE) for delivery in taken])
 

@@ -10,7 +10,7 @@ from streamfw.brokerkit.leases.rows import RowId, Version
 from streamfw.brokerkit.leases.table import DEAD, Ending, Failure, letter_headers
 from streamfw.deprecated.imports import keep_names
 from streamfw.errors import BrokerError
-from streamfw.outcome import ACK
+from streamfw.outcome import ACK, RELEASE
 from streamfw_postgres.errors import is_locked
 from streamfw_postgres.schema import headers
 from streamfw_postgres.sessions.dedicated import Cut, DedicatedConnection
@@ -43,6 +43,8 @@ class MessageTable:
         self._role, self._claims, self._upkeep, self._sql, self._lease = role, claims, upkeep, statements, lease
         self._group, self._dead_letter = subscription.group, subscription.dead_letter
         self.member: tuple[int, int] | None = None
+        self.holder: tuple[int, int] | None = None
+        """The first arguments of `Statements.put_back`, for a source that holds keys."""
 
     async def renew(self, rows: Sequence[PostgresDelivery]) -> Collection[RowId]:
         return await self._upkeep.renew(rows, self._lease)
@@ -68,12 +70,23 @@ class MessageTable:
     async def write(
         self, endings: Sequence[Ending[PostgresDelivery]], timeout: float | None = None
     ) -> Collection[RowId]:
-        done = await self._write(endings, timeout)
+        done: set[int] = set()
+        if self.holder is not None and (back := [one for one in endings if one.outcome is RELEASE]):
+            done |= await self._put_back(self.holder, back, timeout)
+            endings = [one for one in endings if one.outcome is not RELEASE]
+        if endings:
+            done |= await self._write(endings, timeout)
         if unknown := [one for one in endings if one.kind == DEAD and one.row.id not in done]:
             # The queue for dead letters may have been removed meanwhile. Lost rows stay lost.
             await self._role.fetch(self._sql.ensure_queue, self._dead_letter)
             done |= await self._write(unknown, timeout)
         return done
+
+    async def _put_back(
+        self, holder: tuple[int, int], endings: Sequence[Ending[PostgresDelivery]], timeout: float | None
+    ) -> set[int]:
+        rows = [(d.id, d.claim.token, d.attempt, after, after > 0 and d.lane is not None) for d, _, after, _ in endings]
+        return set(await self._role.value(self._sql.put_back, *holder, *zip(*rows, strict=True), timeout=timeout))
 
     async def _write(self, endings: Sequence[Ending[PostgresDelivery]], timeout: float | None) -> set[int]:
         rows = [(one.row.id, one.row.claim.token, one.kind, one.after, self.headers(one)) for one in endings]

@@ -50,7 +50,7 @@ class Shards:
     - `keyed`: each key belongs to one process. Otherwise only permits are shared.
     - `gained`: called when there are new shards.
     - `lost`: called when all shards are lost, with everything that is open.
-    - `give_back`: gives back those of the rows with these ids that do not run. With None: all waiting retries.
+    - `give_back`: gives back those of the rows with these ids that do not run.
     - `tell`: tells the other members to look at their shares.
     """
 
@@ -67,7 +67,7 @@ class Shards:
         permits: Permits | None,
         gained: Callable[[], None],
         lost: Callable[[], None],
-        give_back: Callable[[set[int] | None], Awaitable[None]],
+        give_back: Callable[[set[int]], Awaitable[None]],
         tell: Callable[[], None],
     ) -> None:
         self._role, self._upkeep, self._sql, self._out = role, upkeep, statements, out
@@ -82,7 +82,6 @@ class Shards:
         self.claiming = asyncio.Lock()
         """Held by a claim, from reading `claimable` until the pump gets its rows, and while rows are given back."""
         self.trouble = Trouble(log, "renewing this process's share of a subscription")
-        self._crowded = False
         self._mine = 0
         self._leaving: dict[int, set[int]] = {}  # the open rows of the shards that we are giving up
         self._until = self._renew_at = 0.0
@@ -124,11 +123,6 @@ class Shards:
     def look(self) -> None:
         """Look soon, because there may be more or fewer members."""
         self._renew_at = 0.0
-        self._look.set()
-
-    def crowded(self) -> None:
-        """Give the waiting retries back soon, because they leave no room for other keys."""
-        self._crowded = True
         self._look.set()
 
     def lose(self) -> None:
@@ -248,22 +242,19 @@ class Shards:
         rows = {row.id for row in self._out.rows.values()}
         if ids := rows & set().union(*self._leaving.values()) if self.ready else rows:
             await self._between_claims(lambda: self._give_back(ids))
-        if self._crowded:
-            self._crowded = not await self._between_claims(lambda: self._give_back(None))
 
-    async def _between_claims(self, work: Callable[[], Awaitable[None]]) -> bool:
-        """Run `work` while no claim runs. Return False instead if a claim takes so long that a renewal comes first."""
+    async def _between_claims(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Run `work` while no claim runs, unless a claim takes so long that a renewal comes first."""
         try:
             async with asyncio.timeout(self._lease / 10):
                 await self.claiming.acquire()
         except TimeoutError:
             self._renew_at = 0.0
-            return False
+            return
         try:
             await work()
         finally:
             self.claiming.release()
-        return True
 
     async def _begin_leaving(self, count: int) -> None:
         """Choose shards with a proportional part of the open rows."""

@@ -245,7 +245,8 @@ class Statements:
 
         self.claim = made(_CLAIM, free=_FREE, leased=_LEASE, columns=_COLUMNS)
         self.claim_ordered = made(keyed.CLAIM, leased=_LEASE, columns=_COLUMNS, m="10", n="11", k="13")
-        self.put_back, self.end_holds = made(keyed.PUT_BACK), made(keyed.END_HOLDS, n="2")
+        self.put_back = made(keyed.PUT_BACK, ours=keyed.OF_MEMBER, more="")
+        self.end_holds = made(keyed.END_HOLDS, n="2")
         self.neighbours = made(_NEIGHBOURS)
         self.no_neighbour = made("select pg_advisory_unlock_shared(hashtext('{schema}.message'), $1::int)")
         self.tick = made(_TICK, free=_FREE, keys="", more="")

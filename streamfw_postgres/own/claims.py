@@ -40,9 +40,12 @@ def _parameters(first: int) -> Iterator[str]:
 class ClaimSql:
     """`columns`: name and base type of each column that makes up the body, from the table or from its query."""
 
-    def __init__(self, sql: TableSql, columns: Mapping[str, str]) -> None:
+    def __init__(self, sql: TableSql, columns: Mapping[str, str], retries_hold_key: bool = True) -> None:
         self._sql, self._columns, table = sql, columns, sql.table
         self._not_spared = sql.is_not_among(_parameters(7))
+        self._no_retry: str | None = None
+        if not retries_hold_key and table.due and table.attempts:
+            self._no_retry = f"({sql['due']} > {NOW} and {sql['attempts']} > 0) is not true"
         self._lock = _LOCK.format(sql.alias)
         given = f"{sql.name}, {sql.given(_parameters(1))}"
         body = f"from {given}, {self.body()} where {sql.is_given()}"
@@ -154,7 +157,7 @@ order by {self._order(by_key)}"""
 
     def _of_key(self, columns: str, limit: str) -> str:
         sql = self._sql
-        where = all_of(sql.pending, f"{sql['key']} = streamfw_key", self._not_spared)
+        where = all_of(sql.pending, f"{sql['key']} = streamfw_key", self._not_spared, self._no_retry)
         return f"select {columns} from {sql.name} where {where} order by {sql.order()} limit {limit}"
 
     def _keys(self, lock: str) -> str:

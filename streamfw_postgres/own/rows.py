@@ -69,7 +69,7 @@ class OwnRows(FencedRows):
         super().__init__(by_time=table.token is None)
         self.sql, self._subscription, self._lease, self._poll = sql, subscription, lease, poll
         self.role, self._reading, self._renewing = roles
-        self.claims = ClaimSql(sql, columns)
+        self.claims = ClaimSql(sql, columns, subscription.retries_hold_key)
         self._clock_ahead = -math.inf  # the server's clock minus the monotonic one, or a little less
         copies = dead_letter is not None and table.dead is None and table.on_dead is None
         self.ends = EndSql(sql, (schema, dead_letter) if copies and dead_letter else None)

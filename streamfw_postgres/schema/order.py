@@ -1,4 +1,4 @@
-"""The column and the table that keep the order of a key: see `consume.keyed_starts` and `consume.put_back`."""
+"""The column and the table that keep the order of a key: see `consume.keyed_starts` and `leases.put_back`."""
 
 from __future__ import annotations
 

@@ -6,7 +6,7 @@ import os
 import pytest
 
 from streamfw import App
-from streamfw.broker import Settlement, Subscription
+from streamfw.broker import Settlement, Subscription, Waiting
 from streamfw.config.brokers import make_broker
 from streamfw.errors import BrokerRefused, ConfigError, Unavailable
 from streamfw.message import Outgoing
@@ -211,7 +211,7 @@ async def test_a_claim_does_not_overtake_a_row_that_leaves_meanwhile(file, monke
             if event == "lost":
                 source.lost(source.out.lose([first]))
             else:
-                source.put_back(first, 3600.0)
+                source.put_back([Waiting(first, 3600.0, holds_key=True)])
             return rows
 
         monkeypatch.setattr(source.rows, "claim", overtaken)

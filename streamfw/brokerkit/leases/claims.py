@@ -61,7 +61,12 @@ class Claims(ABC, Generic[Row]):
     @property
     def full(self) -> bool:
         """Whether nothing may be claimed now, because of suspicious rows."""
-        return self.cautious and len(self._out.rows) >= self._workers
+        return self.cautious and self._idle_workers <= 0
+
+    @property
+    def _idle_workers(self) -> int:
+        """Rows that wait for a retry, or behind one, need no worker."""
+        return self._workers - len(self._out.rows) + self._subscription.pump.held[0]
 
     @property
     def has_open_rows(self) -> bool:
@@ -118,7 +123,7 @@ class Claims(ABC, Generic[Row]):
         """Return how many rows to claim, and the largest body to read with them, in bytes."""
         want = min(limit, max(1, int(max_bytes // self._typical)))
         if self.cautious:
-            want = max(1, min(want, self._workers - len(self._out.rows)))
+            want = max(1, min(want, self._idle_workers))
         return want, min(self.max_body, max(max_bytes // want, 1))
 
     def learn(self, batch: list[Row]) -> None:
@@ -159,7 +164,7 @@ class Claims(ABC, Generic[Row]):
         delivered, as many as can start at once. If suspects come first, they have to be alone. All others are given
         back."""
         self.cautious = True
-        room = self._workers - len(self._out.rows) + len(batch)
+        room = self._idle_workers + len(batch)
         dead = [d for d in batch if is_condemned(d.recovered, d.attempt, self._attempts)]
         if dead:
             reason = (

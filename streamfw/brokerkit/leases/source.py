@@ -12,17 +12,19 @@ import time
 from collections.abc import Hashable, Mapping, Sequence
 from typing import Generic, Protocol, cast
 
-from streamfw.broker import Delivery, Health, PumpControl, Settlement, Source, Subscription
+from streamfw.broker import Delivery, Health, PumpControl, Settlement, Source, Subscription, Waiting
 from streamfw.errors import BrokerClosed, BrokerError, SettleError
+from streamfw.outcome import RELEASE
 
 from .attempts import Attempts
 from .claims import Claimed, Claims
 from .late_successes import LostAtWork
 from .outcomes import Outcomes
+from .put_back import PutBack
 from .renewal import Renewer
 from .rows import OpenRows, Row, RowId
 from .suspects import Isolation, Neighbour
-from .table import Table
+from .table import Ending, Table
 
 __all__ = ["CLOSING", "Home", "TableSource"]
 
@@ -48,6 +50,8 @@ class TableSource(Source, Generic[Row]):
     _claimer: Claims[Row]
     _holds_lanes = False
     """Whether the open rows of a lane are what holds its key. Then they are lost together."""
+    _stores_pauses = False
+    """Whether the table can keep the pause and the attempt of a retry that waits in the process; see `put_back`."""
 
     def __init__(self, home: Home, subscription: Subscription, table: Table[Row], lease: float, poll: float) -> None:
         self._home, self.subscription, self._table, self._poll = home, subscription, table, poll
@@ -61,6 +65,8 @@ class TableSource(Source, Generic[Row]):
         self._lost_unbegun: list[Row] = []  # lost before their handlers began
         self._lost_at_work = LostAtWork(self._free)
         self._broken_lanes: set[Hashable] = set()  # that have lost or returned rows since the last claim
+        self._put_back = PutBack(self._store)
+        self._lease, self._has_long_pause = lease, False
         self._late_at = self._look_at = self._claimed_at = 0.0
         self.isolation = Isolation(self, subscription, self.out, table, self._idle)
         self._stopped = self._closed = False
@@ -180,6 +186,7 @@ class TableSource(Source, Generic[Row]):
         if self._outcomes.late and time.monotonic() >= self._late_at:
             self._late_at = time.monotonic() + 0.2
             await self._outcomes.late.end()
+        await self._store_put_back()
 
     def _spared(self) -> Mapping[RowId, str | None]:
         """See `Claims.spared`: lost rows that this process has handled, or still handles."""
@@ -209,6 +216,43 @@ class TableSource(Source, Generic[Row]):
             self._look_at = min(self._look_at, asyncio.get_running_loop().time() + after + 0.001)
         self._look = self._look or after <= 0
         self._signal.set()
+
+    # --------------------------------------------------------------- put back
+
+    def put_back(self, taken: Sequence[Waiting]) -> None:
+        """Return messages that have left the pump to the table, before the next claim."""
+        if taken:
+            self._put_back.add(taken)
+            self._break_lanes([one.delivery for one in taken])
+            self.wake()
+
+    def _break_lanes(self, deliveries: Sequence[Delivery]) -> None:
+        """Keep later rows of these lanes from the pump: those of a claim that is under way, and waiting suspects."""
+        lanes = {delivery.lane for delivery in deliveries} - {None}
+        self._broken_lanes |= lanes
+        for suspect in self.isolation.waiting:
+            suspect.lost = suspect.lost or suspect.lane in lanes
+
+    async def _store(self, endings: Sequence[Ending[Row]]) -> None:
+        await self._outcomes.end(endings)
+
+    async def _store_put_back(self) -> None:
+        if await self._put_back.store():
+            self._after_settling()
+            self._wake_for_returned()
+
+    def _crowded(self) -> None:
+        """Put all waiting messages back soon. For `PumpControl.on_crowded`."""
+        asyncio.get_running_loop().call_soon(self._make_room)
+
+    def _make_room(self) -> None:
+        if not self._stopped:
+            self.put_back(self.pump.take_waiting(lambda _: True, for_room=True))
+
+    def _put_long_pauses_back(self) -> None:
+        self._has_long_pause = False
+        if not self._stopped:
+            self.put_back(self.pump.take_waiting(lambda delivery: self.pump.pause_left(delivery) > self._lease))
 
     # ------------------------------------------------------------------- loss
 
@@ -247,6 +291,8 @@ class TableSource(Source, Generic[Row]):
         self._check_open()
         self._lost_at_work.settling = settlements
         errors = await self._outcomes.settle(settlements)
+        if self._outcomes.released:
+            self._break_lanes([one.delivery for one in settlements if one.outcome is RELEASE])
         self._note_settled()
         self._after_settling()
         self._wake_for_returned()
@@ -271,6 +317,9 @@ class TableSource(Source, Generic[Row]):
     def note_attempt(self, delivery: Delivery) -> None:
         """See `Source.note_attempt`."""
         self._attempts_of_retried.note(cast("Row", delivery))
+        if self._stores_pauses and not self._has_long_pause and self.pump.pause_left(delivery) > self._lease:
+            self._has_long_pause = True
+            asyncio.get_running_loop().call_soon(self._put_long_pauses_back)
 
     def settled(self, ids: Sequence[RowId]) -> None:
         """Note that a handler's own transaction has ended these rows."""
@@ -318,6 +367,9 @@ class TableSource(Source, Generic[Row]):
         await self._attempts_of_retried.close()
 
     async def _give_back(self) -> None:
+        if self.subscription.ordered_by is not None:
+            self._put_back.add(self.pump.take_waiting(lambda _: True))
+        await self._store_put_back()
         # Rows that a handler's transaction has locked cannot be changed. Their lease expires.
         if rows := [d for d in self.out.rows.values() if d.id not in self.out.held]:
             await self._outcomes.give_back(rows, timeout=CLOSING / 2)

@@ -60,7 +60,8 @@ class Table(LeaseTable[Row], Protocol):
         """End acknowledged rows, and return how many were still ours."""
 
     async def write(self, endings: Sequence[Ending[Row]], timeout: float | None = None) -> Collection[RowId]:
-        """Write any outcomes, and return the ids of the rows that were still ours."""
+        """Write any outcomes, and return the ids of the rows that were still ours. The pause of a row with a lane holds
+        back its key."""
 
     async def existing(self, rows: Sequence[Row]) -> Collection[RowId]:
         """Return the ids of rows that have not ended, whatever their owner."""

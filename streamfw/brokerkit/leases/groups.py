@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from streamfw.subscription import Subscription
+from streamfw.broker import Subscription
 
 __all__ = ["sibling_groups"]
 

@@ -1,0 +1,85 @@
+"""Ordered claims beside keys that wait in the table, and the messages that were kept for the first groups."""
+
+import pytest
+
+from streamfw import App, Message, Retry, subscriber
+from streamfw.broker import Settlement, Subscription, Waiting
+from streamfw.message import Outgoing
+from streamfw.outcome import ACK
+from tests.helpers import eventually
+
+
+def of_keys(*keys, **fields):
+    return [Outgoing(name="q", body=b"1", message_id=f"{key}{n}", key=key, **fields) for n, key in enumerate(keys)]
+
+
+@pytest.fixture
+def marks_at_once(monkeypatch):
+    monkeypatch.setattr("streamfw.sql.passed_keys._A_WHILE", 0.0)
+
+
+async def handled(source, limit=100):
+    got = await source.fetch(limit, 10**9)
+    assert not await source.settle([Settlement(one, ACK) for one in got])
+    return [one.message_id for one in got]
+
+
+async def test_the_backlog_of_a_waiting_key_is_read_once_and_comes_later_in_order(file, marks_at_once):
+    async with file.broker().connect() as connection:
+        await connection.publish(of_keys(*"a" * 3000))
+        source = await connection.open(Subscription("q", ordered_by="key"))
+        source.put_back([Waiting(one, 3600.0, holds_key=True) for one in await source.fetch(1, 10**9)])
+        steps, database = [], connection.database
+        for worker in (database.turns.writer, database._reader):
+            await worker.call(lambda w=worker: w.connection.set_progress_handler(lambda: steps.append(1), 100))
+        for key in "bcde":
+            steps.clear()
+            await connection.publish(of_keys(key, priority=1) + of_keys(key.upper(), priority=-1))
+            assert await handled(source) == [f"{key.upper()}0", f"{key}0"]
+        assert len(steps) < 30
+        file.script("update streamfw_message set leased_until = 1 where leased_until is not null")
+        source.wake()
+        assert await handled(source, 3) == ["a0", "a1", "a2"]
+
+
+async def test_a_delayed_message_before_a_backlog_is_found(file, marks_at_once):
+    async with file.broker().connect() as connection:
+        await connection.publish(of_keys("late", delay=3600) + of_keys(*"a" * 10))
+        source = await connection.open(Subscription("q", ordered_by="key"))
+        source.put_back([Waiting(one, 3600.0, holds_key=True) for one in await source.fetch(1, 10**9)])
+        for key in "bcd":
+            await connection.publish(of_keys(key))
+            await handled(source)
+        file.script("update streamfw_message set due = 1 where due is not null")
+        assert await handled(source) == ["late0"]
+
+
+async def test_more_keys_may_wait_than_a_statement_has_values(file):
+    async with file.broker().connect() as connection:
+        source = await connection.open(Subscription("q", ordered_by="key"))
+        file.script("""
+            with recursive n (i) as (select 0 union all select i + 1 from n where i < 33000)
+            insert into streamfw_message (consumer, leased_until, created, message_id, message_key, body)
+            select 1, 1 << 62, 0, i, 'ü"' || i, '' from n""")
+        await connection.publish(of_keys('ü"7', "other"))
+        assert await handled(source) == ["other1"]
+
+
+async def test_a_pause_beyond_the_lease_is_in_the_table_before_any_crash(file):
+    @subscriber("q", ordered_by="key")
+    async def fail(message: Message):
+        raise Retry(after=600)
+
+    async with App(fail, broker=file.broker()).running() as app:
+        await app.publish_many("q", [1, 2], key="a")
+        sql = "select token, attempts, leased_until - created >= 600e6 from streamfw_message order by id"
+        await eventually(lambda: file.rows(sql) == [(None, 1, 1), (None, 0, None)])
+
+
+async def test_the_copies_for_the_first_groups_are_one_dead_letter(file):
+    async with file.broker().connect() as connection:
+        await connection.publish(of_keys("a", "b"))
+        for _ in range(2):
+            await connection.expect([Subscription("q", group) for group in "xyz"])
+        assert [one.waiting for one in await connection.queues()] == [2, 2, 2]
+        assert len(await (await connection.dead_letters("q")).list()) == 2
