@@ -14,7 +14,18 @@ from streamfw.contract import Contract
 from .message import Message
 from .subscription import Subscription
 
-__all__ = ["Administration", "DeadLetters", "Detail", "Details", "Finished", "MessageHistory", "Pausing", "QueueStatus"]
+__all__ = [
+    "Administration",
+    "DeadLetters",
+    "Detail",
+    "Details",
+    "Finished",
+    "MessageHistory",
+    "Pausing",
+    "QueueStatus",
+    "Retrying",
+    "RetryingMessage",
+]
 
 
 class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -95,6 +106,27 @@ class Administration(Contract):
         After the last group of a name is removed, new messages are kept for the next group, as before the first one. A
         reply inbox (`REPLY_PREFIX`) is removed completely.
         """
+
+
+class RetryingMessage(Message, gc=False, kw_only=True):
+    """A message that waits for its next `attempt`, until `due` (seconds since 1970). `error` is its last one, or empty.
+    `holds_key`: the later messages of its key wait too."""
+
+    error: str = ""
+    due: float = 0.0
+    holds_key: bool = False
+
+
+class Retrying(Contract):
+    """For a connection: lists the messages that wait for a retry, and ends their pauses."""
+
+    @abstractmethod
+    async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
+        """Return up to `limit` waiting retries of a group, and leave them there."""
+
+    @abstractmethod
+    async def retry_now(self, subscription: Subscription, message_ids: Sequence[str]) -> int:
+        """Make these retries due, and return their number. Retries that wait in a process are left out."""
 
 
 class Pausing(Contract):

@@ -22,6 +22,7 @@ __all__ = [
     "DEAD_LETTER_HEADERS",
     "ERROR",
     "ERROR_TYPE",
+    "LAST_ERROR",
     "LEFT_OUT",
     "NO_HEADERS",
     "ORIGIN",
@@ -168,6 +169,8 @@ DEAD_LETTER_HEADERS: Final = frozenset(
 )
 
 
+LAST_ERROR: Final = "streamfw-last-error"
+"""Where a broker has no other place: the last error of a stored retry. Handlers do not see it."""
 LEFT_OUT: Final = "streamfw-headers-left-out"
 """The names of headers that a dead letter lacks, because they were too large to be published again."""
 

@@ -25,7 +25,7 @@ from .errors import (
     Unavailable,
 )
 from .message import Message
-from .util.printable import error_text
+from .util.printable import error_text, one_line
 
 __all__ = [
     "ACK",
@@ -59,8 +59,10 @@ class Retry(Outcome):
     """Deliver the message again, not before `after` seconds. Without `after`, the subscriber's `Backoff` decides.
 
     It counts as an attempt: with ``attempts=5``, the fifth `Retry` becomes a dead letter. ``counted=False`` defers the
-    message without using an attempt, however often that happens.
+    message without using an attempt, however often that happens. The runtime sets `error` to the failure behind it.
     """
+
+    error = ""
 
     def __init__(self, after: float | None = None, *, counted: bool = True) -> None:
         if after is not None and not 0 <= after < 10**9:
@@ -261,6 +263,9 @@ class Policy:
         if isinstance(outcome, Ack):
             return ACK
         outcome = self._within_attempts(message, outcome, error)
+        if isinstance(outcome, Retry) and error is not None:
+            outcome = Retry(outcome.after, counted=outcome.counted)  # a rule may give all messages the same one
+            outcome.error = one_line(dead_letter(error).reason[:300])
         if self._told is not None:
             self._told(message, error, outcome, by_rule)
         return outcome

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Sequence
 
-from streamfw.administration import Administration, DeadLetters, QueueStatus
+from streamfw.administration import Administration, DeadLetters, QueueStatus, Retrying, RetryingMessage
 from streamfw.broker import REPLY_PREFIX, Connection, Health, Source, Subscription
 from streamfw.brokerkit.cancellation import to_its_end
 from streamfw.errors import BrokerError, BrokerRefused, PublishError
 from streamfw.message import Message, Outgoing
 
-from .admin import queues
+from .admin import queues, retries
 from .admin.dead_letters import RedisDeadLetters
 from .admin.server import data_warnings, require_usable
 from .client import Client, Script
@@ -37,7 +37,7 @@ def subscription_mistakes(subscription: Subscription) -> Iterable[str]:
         yield f"group {subscription.group!r} has lone surrogates"
 
 
-class RedisConnection(Administration, Connection):
+class RedisConnection(Administration, Retrying, Connection):
     """See `Connection`."""
 
     def __init__(self, settings: Settings) -> None:
@@ -128,6 +128,14 @@ class RedisConnection(Administration, Connection):
     async def peek(self, subscription: Subscription, limit: int = 100) -> Sequence[Message]:
         """See `Administration.peek`. Delayed messages are left out."""
         return await queues.peek(self._client, subscription.name, subscription.group, limit)
+
+    async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
+        """See `Retrying.retries`."""
+        return await retries.retries(self._client, subscription.name, subscription.group, limit)
+
+    async def retry_now(self, subscription: Subscription, message_ids: Sequence[str]) -> int:
+        """See `Retrying.retry_now`. The retries of an ordered subscriber wait in its process."""
+        return await retries.retry_now(self._client, subscription.name, subscription.group, message_ids)
 
     async def dead_letters(self, name: str) -> DeadLetters:
         """See `Administration.dead_letters`."""

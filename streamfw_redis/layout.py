@@ -4,14 +4,15 @@
     streamfw:own:N:NAME:GROUP   stream: retries and requeued dead letters of one group. N is the length of NAME.
     streamfw:later:STREAM       sorted set: entries that are added to that stream when they are due
     streamfw:members:N:..       hash: the lease and last sign of life of each consumer of a group
-    streamfw:recovered:N:..     hash: how often the lease of a pending entry has expired
+    streamfw:recovered:N:..     hash: how often the lease of a pending entry has expired; by "e" and its id, the
+                                error of a pending retry
     streamfw:due:N:..           sorted set: the due times of pending retries, by id and by "k" and the key they hold
     streamfw:untrimmed:NAME     expires: the server has lost the groups of this name, and some may not be back yet
     streamfw:names, :channels   sets: the names that `status` shows, and those that are channels
     streamfw:large              hash: for each stream, the id of its last entry with a body above 64 KiB
     streamfw:sequence           counter: orders delayed entries that are due together
 
-An entry has the fields ``body`` and ``id``, and perhaps ``key`` and the three below. Other clients may write any.
+An entry has the fields ``body`` and ``id``, and perhaps ``key`` and the four below. Other clients may write any.
 """
 
 from __future__ import annotations
@@ -23,11 +24,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from streamfw.message import NO_HEADERS, Headers, Message
+from streamfw.message import LAST_ERROR, NO_HEADERS, Headers, Message
 
 HEADERS: Final = b"streamfw-headers"  # pairs in MessagePack
 ATTEMPTS: Final = b"streamfw-attempts"  # of the entries that this one is a copy of
 TIME: Final = b"streamfw-time"  # of the publish, in milliseconds, if the entry was added later
+ERROR: Final = LAST_ERROR.encode()  # of a retry
 ENVELOPE: Final = b"\xffstreamfw\x01"  # begins a message on a channel; three lengths, id, key, headers and body follow
 _LENGTHS: Final = struct.Struct(">III")
 _PAIRS: Final = msgspec.msgpack.Decoder(tuple[tuple[bytes, bytes | None], ...])
@@ -117,6 +119,7 @@ class Content(NamedTuple):
     headers: Headers
     timestamp: float
     attempts: int = 0
+    error: str = ""
 
 
 def content_of(name: str, entry_id: bytes, fields: Sequence[bytes]) -> Content:
@@ -127,11 +130,11 @@ def content_of(name: str, entry_id: bytes, fields: Sequence[bytes]) -> Content:
         body, values = json.dumps({text(field): text(value) for field, value in values.items()}).encode(), {}
     message_id, key = values.pop(b"id", None), values.pop(b"key", None)
     attempts, time = _number(values.pop(ATTEMPTS, b"")), _number(values.pop(TIME, b"")) or int(added)
-    headers = unpacked(values.pop(HEADERS, b""))
+    headers, error = unpacked(values.pop(HEADERS, b"")), text(values.pop(ERROR, b""))
     if values:
         headers = Headers.of((*headers.pairs, *[(text(field), value) for field, value in values.items() if field]))
     identity = f"{name}-{entry_id.decode()}" if message_id is None else text(message_id)
-    return Content(body, identity, None if key is None else text(key), headers, time / 1000, attempts)
+    return Content(body, identity, None if key is None else text(key), headers, time / 1000, attempts, error)
 
 
 def _number(value: bytes) -> int:
@@ -140,7 +143,7 @@ def _number(value: bytes) -> int:
 
 def message_of(name: str, entry_id: bytes, fields: Sequence[bytes]) -> Message:
     """Return an entry as a message."""
-    body, message_id, key, headers, time, attempts = content_of(name, entry_id, fields)
+    body, message_id, key, headers, time, attempts, _ = content_of(name, entry_id, fields)
     return Message(
         name=name, body=body, message_id=message_id, key=key, attempt=attempts + 1, timestamp=time, raw_headers=headers
     )

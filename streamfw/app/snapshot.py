@@ -13,7 +13,9 @@ from streamfw.broker import Health
 from streamfw.build.built import Built, BuiltSubscriber
 from streamfw.component import Component
 from streamfw.memory import MemoryBroker
+from streamfw.observe.diagnosis import Diagnosis
 from streamfw.observe.snapshot import AppSnapshot, BrokerSnapshot, ComponentSnapshot, RunningHandler, SubscriberSnapshot
+from streamfw.runtime.diagnosis import diagnose
 from streamfw.runtime.plan import Counters
 from streamfw.runtime.pump import Pump
 
@@ -40,6 +42,13 @@ def _health(ask: Callable[[], Health]) -> Health:
         return ask()
     except Exception as error:  # one part must not take the report of the others with it
         return Health(False, f"health() raised {type(error).__name__}: {error}")
+
+
+def _diagnosis(pump: Pump) -> Diagnosis:
+    try:
+        return diagnose(pump)
+    except Exception as error:  # of its source
+        return Diagnosis("blocked", f"health() raised {type(error).__name__}: {error}", False)
 
 
 def _gauges(ask: Callable[[], Mapping[str, float]]) -> dict[str, float]:
@@ -80,14 +89,23 @@ def _subscriber(one: BuiltSubscriber, built: Built, run: AppRun | None) -> Subsc
     )
     pump: Pump | None = one.pump
     if run is None or not any(pump is each for each in list(run.pumps)):
-        return msgspec.structs.replace(still, health=Health(True, "paused")) if one.paused else still
+        if one.paused:
+            paused = Diagnosis("paused", "it takes no messages until it is resumed")
+            return msgspec.structs.replace(still, health=Health(True, "paused"), diagnosis=paused)
+        if run is not None and one.broker not in run.connections:
+            away = Diagnosis("away", f"broker {one.broker!r} has not been reached since the start", False)
+            return msgspec.structs.replace(still, diagnosis=away)
+        return still
     assert pump is not None
+    diagnosis = _diagnosis(pump)
     counters = Counters.sum((one.earlier, pump.counters))
     slots = list(pump.worker_pool.slots)  # copied in one step, because this may be another thread
     return msgspec.structs.replace(
         still,
         running=True,
-        health=_health(pump.health),
+        health=_health(pump.source.health) if diagnosis.ok else Health(False, diagnosis.reason),
+        diagnosis=diagnosis,
+        retries=tuple(pump.retries.waiting()),
         counters={
             **msgspec.structs.asdict(counters),
             "timeouts": pump.worker_pool.timeouts,

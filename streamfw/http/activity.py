@@ -6,9 +6,12 @@ from collections.abc import Mapping
 
 import msgspec
 
-from streamfw.observe.snapshot import AppSnapshot, SubscriberSnapshot
+from streamfw.observe.diagnosis import Diagnosis, WaitingRetry
+from streamfw.observe.snapshot import AppSnapshot, RunningHandler, SubscriberSnapshot
 
 __all__ = ["Activity", "SubscriberActivity", "activity_of"]
+
+MOST_LISTED = 50
 
 
 class SubscriberActivity(msgspec.Struct, frozen=True, kw_only=True):
@@ -16,6 +19,7 @@ class SubscriberActivity(msgspec.Struct, frozen=True, kw_only=True):
 
     - `longest`: seconds that its oldest running handler has taken so far.
     - `durations`: the number of handler calls up to each of `metrics.BOUNDS`, and of all. Empty if not measured.
+    - `diagnosis`: None from a process of an earlier release. `retries`, `handlers`: the first `MOST_LISTED`.
     """
 
     handler: str
@@ -27,6 +31,9 @@ class SubscriberActivity(msgspec.Struct, frozen=True, kw_only=True):
     gauges: Mapping[str, float]
     longest: float
     durations: tuple[int, ...]
+    diagnosis: Diagnosis | None = None
+    retries: tuple[WaitingRetry, ...] = ()
+    handlers: tuple[RunningHandler, ...] = ()
 
 
 class Activity(msgspec.Struct, frozen=True):
@@ -39,7 +46,7 @@ class Activity(msgspec.Struct, frozen=True):
 
 def activity_of(app: AppSnapshot) -> Activity:
     """Return the activity in a snapshot."""
-    subscribers = tuple(_subscriber(one) for one in app.subscribers if one.running or one.paused)
+    subscribers = tuple(_subscriber(one) for one in app.subscribers if one.diagnosis.state != "stopped" or one.running)
     return Activity(subscribers, {one.name: one.gauges for one in app.components if one.running})
 
 
@@ -54,4 +61,7 @@ def _subscriber(one: SubscriberSnapshot) -> SubscriberActivity:
         gauges=one.gauges,
         longest=max((handler.seconds for handler in one.handlers), default=0.0),
         durations=() if one.durations is None else tuple(count for _, count in one.durations.buckets),
+        diagnosis=one.diagnosis,
+        retries=one.retries[:MOST_LISTED],
+        handlers=tuple(sorted(one.handlers, key=lambda handler: -handler.seconds)[:MOST_LISTED]),
     )

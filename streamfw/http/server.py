@@ -166,7 +166,8 @@ def _application(processes: Processes, token: str | None) -> Starlette:
 
 
 def _facts(report: Report) -> dict[str, Any]:
-    """Return the health of a process. Details appear only for what is not healthy, or paused."""
+    """Return the health of a process. Details appear only for what is not healthy or paused, and states only for
+    subscribers that are neither idle nor working."""
     health = report.health
     details = {
         kind: {name: one.detail for name, one in found.items() if one.detail}
@@ -176,10 +177,15 @@ def _facts(report: Report) -> dict[str, Any]:
             ("components", health.components),
         )
     }
+    states = {
+        name: {"state": one.state, "reason": one.reason}
+        for name, one in health.states.items()
+        if one.state not in ("idle", "working", "stopped")
+    }
     return {
         "pid": report.pid,
         "responds": report.responds,
         "ready": health.ok,
         "error": health.error,
-        **{kind: found for kind, found in details.items() if found},
+        **{kind: found for kind, found in {**details, "states": states}.items() if found},
     }

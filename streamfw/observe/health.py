@@ -9,6 +9,7 @@ import msgspec
 from streamfw.broker import Health
 from streamfw.deprecated.members import released_health_of
 
+from .diagnosis import Diagnosis
 from .snapshot import AppSnapshot
 
 __all__ = ["AppHealth", "health_of"]
@@ -17,26 +18,29 @@ __all__ = ["AppHealth", "health_of"]
 class AppHealth(msgspec.Struct, frozen=True):
     """`ok` when every subscriber has a live source, every broker accepts messages, and every component works. Otherwise
     `subscribers`, `brokers` and `components` say what is wrong with each of them. `error` is what has ended a
-    subscriber or a component for good."""
+    subscriber or a component for good. `states` has the diagnosis of every subscriber, also of a healthy one."""
 
     ok: bool
     subscribers: dict[str, Health]
     error: str | None = None
     brokers: dict[str, Health] = {}
     components: dict[str, Health] = {}
+    states: dict[str, Diagnosis] = {}
 
 
 @released_health_of
 def health_of(app: AppSnapshot) -> AppHealth:
     """Return the health of an app."""
-    running = [one for one in app.subscribers if one.running or one.paused]
-    times = Counter(one.where for one in running)
+    times = Counter(one.where for one in app.subscribers)
     subscribers: dict[str, Health] = {}
-    for one in running:
+    states: dict[str, Diagnosis] = {}
+    for one in app.subscribers:
         group = f" in group {one.subscription.group!r}" if times[one.where] > 1 else ""  # one handler in several groups
-        subscribers[one.where + group] = one.health
+        states[one.where + group] = one.diagnosis
+        if one.running or one.paused:
+            subscribers[one.where + group] = one.health
     brokers = {one.name: one.health for one in app.brokers}
     components = {one.name: one.health for one in app.components}
     every = (*subscribers.values(), *brokers.values(), *components.values())
     ok = app.started and app.failure is None and all(one.ok for one in every)
-    return AppHealth(ok, subscribers, app.failure, brokers, components)
+    return AppHealth(ok, subscribers, app.failure, brokers, components, states)

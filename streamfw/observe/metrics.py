@@ -115,6 +115,7 @@ _OF_SOURCES: Final = {
 
 _OTHERS: Final[tuple[tuple[Kind, str, str], ...]] = (
     ("gauge", "subscriber_paused", "1: it is paused; 0: it is not."),
+    ("gauge", "subscriber_state", "1 for the state that it is in."),
     ("gauge", "source_live", "1: its source is live; 0: it is not."),
     ("counter", "publishes_total", "Messages that the broker accepted."),
     ("counter", "publish_errors_total", "Messages that it did not accept."),
@@ -142,6 +143,8 @@ def _of_subscribers(app: AppSnapshot) -> Iterator[Metric]:
         labels = {"subscriber": one.handler, "name": name, "group": group, "broker": one.broker}
         if one.running or one.paused:
             yield _known("subscriber_paused", labels, int(one.paused))
+        if one.running or one.paused or one.diagnosis.state == "away":
+            yield _known("subscriber_state", {**labels, "state": one.diagnosis.state}, 1)
         if one.running:
             yield from _of_running(one, labels)
         if one.durations is not None:

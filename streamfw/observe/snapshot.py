@@ -13,6 +13,7 @@ import msgspec
 
 from streamfw.broker import Capabilities, Health, Subscription
 
+from .diagnosis import Diagnosis, WaitingRetry
 from .guarantees import guarantees
 
 if TYPE_CHECKING:
@@ -36,6 +37,7 @@ class SubscriberSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     - `subscription`, `capabilities`: as the broker got and gave them. `scheme`: that of the broker's URL.
     - `running`: whether it has a source. Without one, there are no counters, gauges or handlers.
     - `paused`: it was stopped by `App.pause`. `schedule`: for periodic work, when it is due, in words.
+    - `diagnosis`: its state, with the reason. `retries`: the latest that this process knows to be waiting.
     - `counters`: what it has counted since the start, for example ``acked``. `gauges`: current values, for example
       ``in_flight``. `source`: those that its source reports, such as ``lag``.
     - `durations`: how long handlers took, if that is measured.
@@ -52,6 +54,8 @@ class SubscriberSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     paused: bool = False
     schedule: str | None = None
     health: Health = Health(False, "not running")
+    diagnosis: Diagnosis = Diagnosis("stopped", "not running", False)
+    retries: tuple[WaitingRetry, ...] = ()
     counters: Mapping[str, int] = {}
     gauges: Mapping[str, float] = {}
     source: Mapping[str, float] = {}

@@ -17,6 +17,7 @@ from streamfw.deprecated.members import renamed_method
 from streamfw.errors import BrokerError
 from streamfw.outcome import DeadLetter, Outcome
 
+from .diagnosis import KnownRetries
 from .lanes import Lanes
 from .plan import Counters, Plan
 from .settler import Settler
@@ -41,11 +42,12 @@ class Control(ABC):
         self.plan, self.solo = plan, solo
         self.counters = Counters()
         self.in_flight = 0
+        self.retries = KnownRetries(plan.clock)
         self.on_crowded: Callable[[], None] | None = None
         self._done: list[Settlement] = []
         self._on_hold = self._aside = False
         self._kept_waiting: dict[int, Delivery] = {}
-        self._source_crowded: str | None = None
+        self.source_crowded: str | None = None
 
     @abstractmethod
     def _subtract_in_flight(self, count: int) -> None:
@@ -88,7 +90,7 @@ class Control(ABC):
         return self.lanes.held, self.plan.held
 
     def crowded(self, why: str | None) -> None:
-        self._source_crowded = why
+        self.source_crowded = why
 
     def hold(self) -> None:
         self._on_hold = True
@@ -185,6 +187,8 @@ class Control(ABC):
     def postpone(self, delivery: Delivery, seconds: float) -> None:
         if seconds > 0:
             self.worker_pool.postpone(delivery, seconds)
+            holds_key = delivery.lane is not None and self.plan.retries_hold_key
+            self.retries.add(delivery, delivery.attempt, seconds, holds_key)
 
     def in_handler(self) -> bool:
         return SLOT.get(None) in self.worker_pool.slots

@@ -106,8 +106,8 @@ class Lanes:
         """Return the deliveries that wait for a retry or a limit, by their `id`."""
         return {key: delivery for key, (_, delivery, _) in self._timers.items()}
 
-    def largest_wait(self) -> tuple[Delivery, int]:
-        """Return a waiting delivery of the key with the most held messages, and their number. Something must wait."""
+    def largest_wait(self) -> tuple[Delivery, int] | None:
+        """Return a waiting delivery of the key with the most held messages, and their number."""
         counts: Counter[Hashable] = Counter()
         first: dict[Hashable, Delivery] = {}
         for _, delivery, _ in list(self._timers.values()):
@@ -116,6 +116,8 @@ class Lanes:
             counts[key] += 1
             if id(delivery) not in self._passed:
                 counts[key] += len(self.table.get(delivery.lane) or ())
+        if not counts:
+            return None
         largest, count = counts.most_common(1)[0]
         return first[largest], count
 

@@ -98,6 +98,11 @@ class Limiter:
         """The reason why workers wait for the store of the rates."""
         return self._stored.trouble.text if self._stored is not None and self._line else None
 
+    @property
+    def in_line(self) -> int:
+        """The number of workers that wait for a limit."""
+        return len(self._line)
+
     def interrupt(self, close: bool = False) -> None:
         """Let no worker wait, because the pump is held. `close`: nor later ones."""
         self._open = not close

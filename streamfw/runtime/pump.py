@@ -24,10 +24,10 @@ from streamfw.brokerkit.solo import Solo
 from streamfw.errors import BrokerClosed, BrokerError, SettleError
 from streamfw.observe.logs import SubscriberLog
 from streamfw.outcome import RELEASE, SETTLED, DeadLetter, Drop, NotBegun, NotYet, Outcome, Release, Retry
-from streamfw.util.printable import one_line
 
 from .batch_workers import BatchWorkerPool
 from .control import Control
+from .diagnosis import diagnose
 from .lanes import Lanes
 from .plan import Plan
 from .prefetch import Prefetch
@@ -43,7 +43,6 @@ GRACE = 5.0  # seconds for the last settlements after the handlers' deadline
 CALM = 30.0  # seconds after which a reopened source counts as healthy
 PAUSE = (0.05, 0.5)  # seconds before an unsettled message is retried
 REST = (0.5, 1.5)  # seconds before the next transaction after one failed to open
-STALLED = 5.0  # seconds without a fetch until messages that wait for a limit count as blocking the others
 QUIET = 60.0  # seconds between two warnings about waiting messages
 OPENING = "starting handlers"  # they need their transaction and their codec
 
@@ -254,38 +253,14 @@ class Pump(Control):
         return self._stopping
 
     def health(self) -> Health:
-        """Return whether this subscriber has a live source."""
-        if self.state != "live":
-            return Health(False, f"{self.state}: {self.error}" if self.error else self.state)
-        for what, error in self.troubles.items():
-            return Health(False, f"{what}: {error}")
-        if self.plan.limiter is not None and (trouble := self.plan.limiter.trouble):
-            return Health(False, trouble)
-        if overdue := self.worker_pool.overdue():
-            return Health(False, overdue)
-        if blocked := self._blocked_by_waiting():
-            return Health(False, blocked)
-        return self.source.health()
+        """Return whether this subscriber can deliver; see `diagnose`."""
+        found = diagnose(self)
+        return self.source.health() if found.ok else Health(False, found.reason)
 
-    def _blocked_by_waiting(self) -> str:
-        """Describe the waiting messages if they keep all others from being fetched. Otherwise return an empty text."""
-        if not self.lanes.held or not (self._source_crowded or self._crowded):
-            return ""
+    def seconds_without_fetch(self) -> float:
+        """Return for how long the messages in this process have not been joined by others, to the tick."""
         fetched, since = self._moved
-        stalled = fetched == self.counters.fetched and self.plan.clock() - since >= STALLED
-        # A limit ends its waits by itself, and a source with `on_crowded` makes room.
-        if not stalled and (self.on_crowded is not None or not self.lanes.retries):
-            return ""
-        cause, advice = "a retry", "mend the failure, set attempts="
-        if not self.lanes.retries:
-            cause, advice = "a limit", "raise the limit"
-        first, count = self.lanes.largest_wait()
-        named = f"message {one_line(first.message_id)}" if first.key is None else f"key {one_line(repr(first.key))}"
-        bound = f" ({self._source_crowded})" if self._source_crowded else ""
-        return (
-            f"{self.lanes.held} messages wait for {cause} or behind one, so no others are fetched{bound}; {named} "
-            f"has {count} of them: {advice}, or raise held= and max_bytes="
-        )
+        return self.plan.clock() - since if fetched == self.counters.fetched else 0.0
 
     # -- fetch
 
@@ -316,6 +291,8 @@ class Pump(Control):
             count = len(batch)
             self.in_flight += count
             counters.fetched += count
+            if self.retries.by_id:
+                self.retries.forget([one for one in batch if not self.pause_left(one)])
             if self._released_lanes:  # these could overtake the released messages of their keys
                 self._give_back([one for one in batch if one.lane in self._released_lanes])
                 worker_pool.arrive([one for one in batch if one.lane not in self._released_lanes])
@@ -341,14 +318,14 @@ class Pump(Control):
             # Messages behind a busy key make room for others, so that idle workers get other keys.
             held += self.lanes.behind
             room = 0 if held >= self.plan.held else self._room_beside(held)
-        if not room and self.on_crowded is not None and self._crowded:
+        if not room and self.on_crowded is not None and self.is_crowded:
             self.on_crowded()
         elif held >= self.plan.held:
             self._warn_held(held)
         return room
 
     @property
-    def _crowded(self) -> bool:
+    def is_crowded(self) -> bool:
         """True if the waiting messages alone leave no room, by their number or by their size."""
         held = self.lanes.held
         return held > 0 and (held >= self.plan.held or self.prefetch.room(0, held) <= 0)
@@ -481,6 +458,9 @@ class Pump(Control):
             return False
         if isinstance(outcome, Retry):
             counters.retried += 1
+            delivery.last_error = outcome.error
+            holds_key = self._keeps_lane(delivery) and self.plan.retries_hold_key
+            self.retries.add(delivery, delivery.attempt + outcome.counted, outcome.after or 0.0, holds_key)
             short = (outcome.after or 0.0) < caps.retry_after
             here = self._retries_here or short or self._keeps_lane(delivery)
             comes_again = delivery.lost and self.on_crowded is not None  # it would only block its successor
@@ -549,6 +529,7 @@ class Pump(Control):
         """Run a delivery whose pause has ended."""
         if self._stopping:
             return
+        self.retries.forget([delivery])
         has_lane = self.lanes.has_lane(delivery)
         if id(delivery) in self._kept_waiting:  # a suspect is alone
             self.lanes.wait(delivery, SOON, has_lane, retry=False)

@@ -450,14 +450,6 @@ class WorkerPool:
         slot.cancelled = now
         slot.task.cancel()
 
-    def overdue(self) -> str:
-        """Describe a handler that ignores its cancellation. Empty if there is none."""
-        for slot in self.slots:
-            if slot.stubborn:
-                late = self.clock() - slot.started
-                return f"the handler of message {slot.shown_ids(3)} has run for {late:.0f} s and cannot be cancelled"
-        return ""
-
     # -- the end
 
     def abandon(self) -> None:

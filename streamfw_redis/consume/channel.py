@@ -160,7 +160,7 @@ class ChannelSource(Source):
         return taken
 
     def _delivery(self, content: Content) -> Delivery:
-        body, message_id, key, headers, time, _ = content
+        body, message_id, key, headers, time, _, _ = content
         identity = message_id or new_message_id()
         return Delivery(name=self._name, body=body, message_id=identity, key=key, timestamp=time, raw_headers=headers)
 

@@ -62,13 +62,12 @@ local function trim(stream)  -- up to the first entry that some group has not fi
   if first then call('XTRIM', stream, 'MINID', first) end
 end
 local function pause_of(id) return math.max((call('ZSCORE', DUE, id) or 0) - now, 0) end
+local function key_waits(fields)
+  for at = 1, #fields, 2 do if fields[at] == 'key' then return pause_of('k' .. fields[at + 1]) > 0 end end
+end
 local function was_waiting(stream, id)  -- for its own pause, or for that of its key
-  if call('EXISTS', DUE) == 0 then return false end
-  local entry = call('XRANGE', stream, id, id)[1]
-  for at = 1, entry and #entry[2] or 0, 2 do
-    if entry[2][at] == 'key' and pause_of('k' .. entry[2][at + 1]) > 0 then return true end
-  end
-  return pause_of(prefix[stream] .. id) > 0
+  local entry = call('EXISTS', DUE) == 1 and call('XRANGE', stream, id, id)[1]
+  return entry and (pause_of(prefix[stream] .. id) > 0 or key_waits(entry[2]))
 end
 local function expire(stream, pending)
   if was_waiting(stream, pending[1]) then return hand(stream, pending[1], RELEASED, pending[4] - 1) end
@@ -165,7 +164,11 @@ for _, consumer in ipairs(call('HKEYS', MEMBERS)) do
     end
   end
 end
-if not next(busy) then call('DEL', RECOVERED, DUE) else call('ZREMRANGEBYSCORE', DUE, '-inf', now) end
+if not next(busy) then call('DEL', RECOVERED, DUE) end
+for _, id in ipairs(call('ZRANGE', DUE, '-inf', now, 'BYSCORE')) do
+  call('ZREM', DUE, id)
+  call('HDEL', RECOVERED, 'e' .. id)
+end
 if ARGV[6] == '1' then trim(STREAM) end
 if STREAM:sub(1, 15) == 'streamfw.reply.' then for _, key in ipairs(KEYS) do call('EXPIRE', key, 3600) end end
 local ours, own = {}, OWN:sub(1, #OWN - #group)
@@ -177,9 +180,9 @@ return ours
 )
 
 # Arguments: epoch, count, bytes, whether it is ordered, ids to leave alone. Returns entries with their count,
-# recoveries and pause, new entries, and whether only small ones follow. If that is all, the milliseconds until an entry
-# is due (-1: none) come next, and then the last id of each stream, unless another consumer has the turn. Streams are
-# read in growing steps, to stay near the budget.
+# recoveries, pause and error, new entries, and whether only small ones follow. If that is all, the milliseconds until
+# an entry is due (-1: none) come next, and then the last id of each stream, unless another consumer has the turn.
+# Streams are read in growing steps, to stay near the budget.
 CLAIM: Final = Script(
     GROUP_LUA
     + """
@@ -222,7 +225,8 @@ for _, stream in ipairs(streams) do
         call('HDEL', RECOVERED, id)
       elseif fits(entry[2]) then
         hand(stream, pending[1], me, pending[4] + 1)
-        table.insert(again, {id, entry[2], pending[4] + 1, tonumber(call('HGET', RECOVERED, id) or 0), pause_of(id)})
+        local recovered, why = unpack(call('HMGET', RECOVERED, id, 'e' .. id))
+        table.insert(again, {id, entry[2], pending[4] + 1, tonumber(recovered or 0), pause_of(id), why or ''})
       end
     end
   end
@@ -234,7 +238,7 @@ for _, stream in ipairs({OWN, STREAM}) do
     read = read and read[1][2] or {}
     for _, entry in ipairs(read) do
       if not fits(entry[2]) then hand(stream, entry[1], RELEASED, 0)
-      elseif stream == OWN then table.insert(again, {'+' .. entry[1], entry[2], 1, 0, 0})
+      elseif stream == OWN then table.insert(again, {'+' .. entry[1], entry[2], 1, 0, 0, ''})
       else new[#new + 1] = entry end
     end
     if #read < step then break end
@@ -306,14 +310,14 @@ return done
 )
 
 # Renews the entries that are ours, and returns their ids. Arguments: what else to store ('count', 'recovered' or
-# nothing), and pairs of an id and that value. A count is that of a retry. Its pause follows, and then 'k' and the key
-# that it holds, or nothing.
+# nothing), and pairs of an id and that value. A count is that of a retry. Its pause follows, then 'k' and the key that
+# it holds or nothing, and then its error.
 HOLD: Final = Script(
     GROUP_LUA
     + """
 local ours, epoch, lease, present = {}, member(me)
 if epoch then alive(epoch, lease, math.max(lease, present - now)) end
-for i = 4, #ARGV, ARGV[3] == 'count' and 4 or 2 do
+for i = 4, #ARGV, ARGV[3] == 'count' and 5 or 2 do
   local stream, id = place(ARGV[i])
   local count = count_of(stream, id)
   if count then
@@ -322,6 +326,7 @@ for i = 4, #ARGV, ARGV[3] == 'count' and 4 or 2 do
     if ARGV[3] == 'count' then
       call('HDEL', RECOVERED, ARGV[i])  -- its handler has ended, so it is no suspect any more
       call('ZADD', DUE, now + ARGV[i + 2], ARGV[i])
+      call('HSET', RECOVERED, 'e' .. ARGV[i], ARGV[i + 4])
       if ARGV[i + 3] ~= '' then call('ZADD', DUE, now + ARGV[i + 2], ARGV[i + 3]) end
     end
     table.insert(ours, ARGV[i])

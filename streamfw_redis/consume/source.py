@@ -23,7 +23,7 @@ from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.leases.source import Home, TableSource
 from streamfw.errors import BrokerError
 from streamfw_redis.client import Client
-from streamfw_redis.layout import content_of
+from streamfw_redis.layout import content_of, text
 from streamfw_redis.settings import Settings
 
 from . import scripts
@@ -34,7 +34,7 @@ __all__ = ["StreamSource"]
 _BLOCK = 20  # seconds of one XREAD
 _PLAIN, _FEW = 0.1, 16  # seconds of plain reads after a script, and entries for the script between them
 _New: TypeAlias = tuple[bytes, list[bytes]]
-_Again: TypeAlias = tuple[bytes, list[bytes], int, int, int]
+_Again: TypeAlias = tuple[bytes, list[bytes], int, int, int, bytes]
 
 
 class StreamClaims(Claims[Entry]):
@@ -96,13 +96,20 @@ class StreamClaims(Claims[Entry]):
         return rows
 
     def _entry(
-        self, claim: Claim, entry_id: bytes, fields: list[bytes], count: int = 1, recovered: int = 0, pause: int = 0
+        self,
+        claim: Claim,
+        entry_id: bytes,
+        fields: list[bytes],
+        count: int = 1,
+        recovered: int = 0,
+        pause: int = 0,
+        error: bytes = b"",
     ) -> Entry:
-        body, message_id, key, headers, timestamp, before = content_of(self._name, entry_id.lstrip(b"+"), fields)
+        body, message_id, key, headers, timestamp, before, _ = content_of(self._name, entry_id.lstrip(b"+"), fields)
         return Entry(
             name=self._name, body=body, message_id=message_id, key=key, attempt=before + count, timestamp=timestamp,
             raw_headers=headers, lane=key if self._ordered else None, id=entry_id, claim=claim, recovered=recovered,
-            before=before, stored=body, pause=pause / 1000,
+            before=before, stored=body, pause=pause / 1000, last_error=text(error),
         )  # fmt: skip
 
     async def _usable(self, batch: list[Entry]) -> list[Entry]:

@@ -14,7 +14,7 @@ from streamfw.brokerkit.leases.table import BACK, DEAD, DONE, RETRY, Ending, Fai
 from streamfw.errors import BrokerError, BrokerRefused
 from streamfw_redis.client import Argument, Client, Script
 from streamfw_redis.errors import Cut
-from streamfw_redis.layout import fields_of, group_keys, raw
+from streamfw_redis.layout import ERROR, fields_of, group_keys, raw
 from streamfw_redis.settings import Settings
 
 from . import scripts
@@ -101,7 +101,7 @@ class Pending:
             held_key = b""
             if row.key is not None and self._subscription.retries_hold_key:
                 held_key = b"k" + raw(row.key)
-            retries.append((row.id, row.attempt - row.before, pause, held_key))
+            retries.append((row.id, row.attempt - row.before, pause, held_key, row.last_error))
         await self._hold("count", retries)
 
     async def _acknowledge(self, ids: Sequence[bytes]) -> int:
@@ -136,6 +136,7 @@ class Pending:
                 what, copy = "release" if kind == BACK else "drop", []
             else:
                 what, copy = "retry", fields_of(row, row.stored, row.headers, row.attempt - (kind != RETRY))
+                copy += (ERROR, raw(row.last_error)) if row.last_error else ()
             arguments += (row.id, what, math.ceil(after * 1000), len(copy), *copy)
         return set(await self.run(scripts.SETTLE, self._trim, letters, *arguments))
 

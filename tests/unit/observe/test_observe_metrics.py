@@ -61,6 +61,7 @@ async def test_each_outcome_is_counted() -> None:
         await eventually(lambda: read(app, "messages_in_flight") == 0 and sum(tried.values()) == 5)
         labels = {"subscriber": ship.__qualname__, "name": "orders", "group": "shop", "broker": "default"}
         assert values(app, **labels) == {
+            "subscriber_state": 1,
             "messages_fetched_total": 5,
             "messages_acknowledged_total": 2,
             "messages_retried_total": 1,

@@ -1,0 +1,81 @@
+"""The one state of a subscriber, with its reason. Health, ``status``, the metrics and the dashboard all show it.
+
+A process knows its handlers (`streamfw.runtime.diagnosis`). Without a process, `of_queue` uses the broker's facts.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Sequence
+from typing import Final, Literal, TypeAlias, get_args
+
+import msgspec
+
+from streamfw.administration import QueueStatus, RetryingMessage
+from streamfw.util.printable import one_line
+from streamfw.util.quantities import age, counted
+
+__all__ = ["STATES", "Diagnosis", "State", "WaitingRetry", "gravest", "of_queue", "of_retries"]
+
+State: TypeAlias = Literal[
+    "away", "blocked", "overdue", "stopped", "held", "retrying", "paused", "limited", "busy", "working", "idle"
+]
+STATES: Final[tuple[State, ...]] = get_args(State)
+"""The gravest first."""
+
+
+class Diagnosis(msgspec.Struct, frozen=True):
+    """A state, and the reason in one line without passwords. `ok` is false if nothing can move."""
+
+    state: State
+    reason: str
+    ok: bool = True
+
+
+class WaitingRetry(msgspec.Struct, frozen=True, kw_only=True):
+    """A message that waits for its next `attempt`, until `due` (seconds since 1970). `error` is its last one, or empty.
+    `holds_key`: the later messages of its key wait too."""
+
+    message_id: str
+    key: str | None
+    attempt: int
+    error: str
+    due: float
+    holds_key: bool = False
+
+    @classmethod
+    def of(cls, one: RetryingMessage) -> WaitingRetry:
+        """Return the facts of a stored retry, without its body."""
+        return cls(**{name: getattr(one, name) for name in cls.__struct_fields__})
+
+
+def of_retries(retries: Sequence[WaitingRetry], more: bool = False) -> Diagnosis:
+    """Describe waiting retries by the one that has failed most often. `more`: there may be others."""
+    holding = [one for one in retries if one.holds_key]
+    worst = max(holding or retries, key=lambda one: one.attempt)
+    due = f"in {age(left)}" if (left := worst.due - time.time()) > 0 else "now"
+    cause = f"; its last error: {worst.error}" if worst.error else ""
+    message = f"message {one_line(worst.message_id)} gets attempt {worst.attempt} {due}{cause}"
+    at_least = "at least " if more else ""
+    if not holding:
+        return Diagnosis("retrying", f"{at_least}{counted(len(retries), 'message')} waiting for a retry; {message}")
+    others = f", as {at_least}{counted(len(holding) - 1, 'other key')}" if holding[1:] else ""
+    return Diagnosis("held", f"key {worst.key!r:.200} waits for a retry{others}; {message}")
+
+
+def of_queue(queue: QueueStatus, retries: Sequence[RetryingMessage] = (), more: bool = False) -> Diagnosis:
+    """Return the state of a group by what its broker knows. `more`: there may be other retries."""
+    if queue.paused:
+        return Diagnosis("paused", "the queue is paused until it is resumed")
+    if queue.consumers == 0 and not queue.in_work:
+        return Diagnosis("stopped", "no process reads it", not queue.waiting)
+    if retries:
+        return of_retries([WaitingRetry.of(one) for one in retries], more)
+    if queue.in_work or queue.waiting:
+        return Diagnosis("working", f"{counted(queue.waiting or 0, 'message')} waiting")
+    return Diagnosis("idle", "no message waits")
+
+
+def gravest(found: Iterable[Diagnosis]) -> Diagnosis:
+    """Return the diagnosis that needs attention first, of several processes or of a process and its broker."""
+    return min(found, key=lambda one: (one.ok, STATES.index(one.state)))

@@ -1,0 +1,70 @@
+"""The waiting retries of a group: copies that are not due yet, and the pending entries of an ordered source."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from streamfw.administration import RetryingMessage
+from streamfw_redis.client import Client, Script
+from streamfw_redis.consume.scripts import GROUP_LUA
+from streamfw_redis.layout import content_of, group_keys, raw, text
+
+__all__ = ["retries", "retry_now"]
+
+# Argument: the limit. Returns for each retry its entry's id, its fields, its due time, its count of deliveries, its
+# error unless that is a field, and whether it holds its key.
+_LIST: Final = Script(
+    GROUP_LUA
+    + """
+local found, limit = {}, tonumber(ARGV[3])
+local pending = call('ZRANGE', DUE, now, '+inf', 'BYSCORE', 'LIMIT', 0, 2 * limit, 'WITHSCORES')
+for at = 1, #pending, 2 do
+  local stream, id = place(pending[at])
+  local entry = id:byte(1) ~= 107 and call('XRANGE', stream, id, id)[1]  -- 'k' begins a key
+  local claim = entry and pcall('XPENDING', stream, group, id, id, 1)[1]
+  if claim and #found < limit then
+    local count = claim[4] + (claim[2] == RELEASED and 1 or 0)
+    local why = call('HGET', RECOVERED, 'e' .. pending[at]) or ''
+    table.insert(found, {id, entry[2], pending[at + 1], count, why, key_waits(entry[2]) and 1 or 0})
+  end
+end
+local copies = call('ZRANGE', LATER .. OWN, now, '+inf', 'BYSCORE', 'LIMIT', 0, limit - #found, 'WITHSCORES')
+for at = 1, #copies, 2 do
+  table.insert(found, {'0-0', cmsgpack.unpack(copies[at]:sub(17)), copies[at + 1], 1, '', 0})
+end
+return found
+"""
+)
+# Arguments: message ids. Looks at the first 10,000 copies, because the server does nothing else meanwhile.
+_NOW: Final = Script(
+    GROUP_LUA
+    + """
+local wanted, count = {}, 0
+for i = 3, #ARGV do wanted[ARGV[i]] = true end
+for _, copy in ipairs(call('ZRANGE', LATER .. OWN, now, '+inf', 'BYSCORE', 'LIMIT', 0, 10000)) do
+  if wanted[cmsgpack.unpack(copy:sub(17))[4]] then count = count + call('ZADD', LATER .. OWN, 'CH', now - 1, copy) end
+end
+return count
+"""
+)
+
+
+async def retries(client: Client, name: str, group: str, limit: int) -> list[RetryingMessage]:
+    """See `Retrying.retries`."""
+    found = []
+    for entry_id, fields, due, count, why, holds_key in await client.run(
+        _LIST, group_keys(name, group), raw(group), "", limit
+    ):
+        one = content_of(name, entry_id, fields)
+        found.append(RetryingMessage(
+            name=name, body=one.body, message_id=one.message_id, key=one.key, attempt=one.attempts + count,
+            timestamp=one.timestamp, raw_headers=one.headers, error=one.error or text(why), due=float(due) / 1000,
+            holds_key=bool(holds_key),
+        ))  # fmt: skip
+    return found
+
+
+async def retry_now(client: Client, name: str, group: str, message_ids: Sequence[str]) -> int:
+    """See `Retrying.retry_now`."""
+    return int(await client.run(_NOW, group_keys(name, group), raw(group), "", *map(raw, message_ids)))
