@@ -16,7 +16,7 @@ import psutil
 import pytest
 
 from streamfw.errors import PublishError
-from streamfw.observe.promises import Facts, exceptions
+from streamfw.observe.promises import PROMISES, Facts, exceptions
 from tests.combinations.ledger import MAIN, Item, Ledger
 from tests.helpers import PATIENCE
 
@@ -24,6 +24,7 @@ from .forms import FORMS, REFUSED, Site
 from .service import BESIDE, Plan, Service, serve
 
 _PATIENCE = float(os.environ.get("TEST_PATIENCE", PATIENCE))
+FIGURE = "seconds until free processes have the waiting work"
 _UPSERT = "insert into item values ($1, $2, $3) on conflict (key) do update set number = $2, act = $3"
 _URLS = {
     "memory": "memory://",
@@ -40,16 +41,17 @@ def refusal(name, feature):
 
 ALL = [f"{form}-{order}" for form in FORMS for order in ("none", "key")]
 CELLS = [name for name in ALL if not refusal(name, "order")]
+MORTAL = [name for name in CELLS if not name.startswith("memory")]  # their messages outlive a process
+ORDERED = [name for name in CELLS if name.endswith("-key")]
 SLICE = set()
 
 
-def cells(in_slice, *, crashes=False):
-    """Run a test in every cell. `make test` runs those that `in_slice` names. `crashes`: it needs a process to die."""
-    chosen = set(in_slice.split())
-    names = [name for name in CELLS if not (crashes and name.startswith("memory"))]
-    assert chosen <= set(names), chosen
+def cells(in_slice, among=CELLS):
+    """Run a test in these cells. `make test` runs those that `in_slice` names, in one worker with one fork server."""
+    chosen, lane = set(in_slice.split()), pytest.mark.xdist_group("guarantees")
+    assert chosen <= set(among), chosen
     SLICE.update(chosen)
-    params = [pytest.param(name, marks=() if name in chosen else pytest.mark.soak) for name in names]
+    params = [pytest.param(name, marks=lane if name in chosen else pytest.mark.soak) for name in among]
     return pytest.mark.parametrize("cell_name", params)
 
 
@@ -115,7 +117,7 @@ class Cell:
         self.form, self.ordered = name.partition("-")[0], name.endswith("-key")
         self.name_of_source = "item" if self.form == "postgres_wal" else site.name
         self.client = Service(plan_of(name, site, groups=(), beside="sqlite"), None).app
-        self._exceptions = exceptions(facts_of(plan_of(name, site, attempts=3)))
+        self.judged_with = {"attempts": 3}
         self._members, self._numbers = [], count(1)
         self.ledger = Ledger(site.directory / "ledger")
 
@@ -269,8 +271,9 @@ class Cell:
     # -- judging
 
     def keeps(self, promise):
-        """Return whether the list of exceptions lets this promise stand here."""
-        return promise not in self._exceptions
+        """Return whether the list of exceptions lets this promise stand here, with the options in `judged_with`."""
+        assert promise in PROMISES
+        return promise not in exceptions(facts_of(plan_of(self.name, self.site, **self.judged_with)))
 
     def judge(self, promise, kept, evidence=""):
         if self.keeps(promise):

@@ -12,9 +12,19 @@ from .forms import FORMS, TABLES, Site
 
 pytest.register_assert_rewrite("tests.guarantees.cell")
 
-from .cell import Cell  # noqa: E402
+from .cell import FIGURE, Cell  # noqa: E402
 
 _END_READERS = "select pg_terminate_backend(active_pid, 60000) from pg_replication_slots where database = '{}'"
+
+
+def pytest_terminal_summary(terminalreporter):
+    """Print the slowest hand-overs. They should take under two seconds, but no test may depend on the machine."""
+    reports = terminalreporter.stats.get("passed", ())
+    figures = [(value, one.head_line) for one in reports for name, value in one.user_properties if name == FIGURE]
+    if figures:
+        terminalreporter.section(f"{FIGURE}, slowest of {len(figures)}")
+    for seconds, test in sorted(figures, reverse=True)[:10]:
+        terminalreporter.line(f"{seconds:5.2f} {test}")
 
 
 @pytest.fixture(scope="session")

@@ -142,6 +142,7 @@ FORMS = {
 REFUSED = {
     "order": [(r".*rowlock-key", "ordered_by='key'"), (r"kafka_retry-key", "overtak")],
     "passing a retry": [(r".*-none", "retries_hold_key")],
+    "order by partition": [(r"(memory|sqlite|mysql|redis|shared|postgres_(?!wal)).*", "partition")],
     "groups": [(r".*_own.*", "group")],
     "limit": [
         (r"(sqlite|mysql|redis|kafka|shared|postgres_own).*", "cannot keep it over all processes"),

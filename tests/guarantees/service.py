@@ -12,7 +12,7 @@ from streamfw.memory.broker import MemoryBroker
 from streamfw_sqlite import SqliteBroker
 from tests.combinations.ledger import MAIN, Item, Ledger
 
-from .forms import FORMS, LONG, SHORT, Site
+from .forms import FORMS, LONG, Site
 
 PAUSE = 1.0  # seconds of a pause that a test waits for; from this length on, RabbitMQ keeps it in the server
 BESIDE = "beside"  # a second broker of the app, and the name of its queue
@@ -31,7 +31,7 @@ class Plan:
     """One member of a cell.
 
     - `options`: those of `@subscriber`.
-    - `mortal`: its leases are short, because it will be killed. `static`: it replaces a killed Kafka member at once.
+    - `lease`: short, if it will be killed. `static`: it replaces a killed Kafka member at once.
     - `drain`: its drain timeout.
     - `beside`: it has a second broker: "sqlite" with the same handler, or "full", which gets the handler's results.
     """
@@ -41,7 +41,7 @@ class Plan:
     name: str = ""
     options: dict = field(default_factory=dict)
     groups: tuple[str, ...] = (MAIN,)
-    mortal: bool = False
+    lease: float = LONG
     static: bool = False
     beside: str = ""
     drain: float = 120
@@ -50,7 +50,7 @@ class Plan:
 class Service:
     def __init__(self, plan, ledger):
         self._plan, self._ledger = plan, ledger
-        form, site, lease = FORMS[plan.form], plan.site, SHORT if plan.mortal else LONG
+        form, site, lease = FORMS[plan.form], plan.site, plan.lease
         brokers = form.brokers(site, lease, "static" if plan.static else None)
         if plan.beside == "full":
             brokers[BESIDE] = MemoryBroker("memory://", max_messages=1, publish_timeout=0.05)

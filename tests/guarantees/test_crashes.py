@@ -6,15 +6,15 @@ import pytest
 
 from streamfw.message import ERROR_TYPE
 
-from .cell import cells
+from .cell import MORTAL, cells
 from .forms import SHORT
 
 DEATHS = 9  # no form needs more to find one deadly message with three attempts
 
 
-@cells("postgres_rowlock-none mysql_lease-key", crashes=True)
+@cells("postgres_rowlock-none mysql_lease-key", MORTAL)
 async def test_at_least_once(cell):
-    victim = await cell.start(workers=4, mortal=True)
+    victim = await cell.start(workers=4, lease=SHORT)
     held = cell.item("key0", "hold pass")
     items = await cell.publish(*cell.items(4), held, *cell.items(4), *cell.items(4))
     await cell.until("a handler is at work", lambda: cell.begins(held))
@@ -25,9 +25,9 @@ async def test_at_least_once(cell):
     cell.assert_order(items)
 
 
-@cells("sqlite_own-none postgres_advisory-key", crashes=True)
+@cells("sqlite_own-none postgres_advisory-key", MORTAL)
 async def test_a_crash_counts_as_an_attempt(cell):
-    victim = await cell.start(attempts=5, mortal=True, static=True)
+    victim = await cell.start(attempts=5, lease=3 * SHORT, static=True)
     (item,) = await cell.publish(cell.item("key", "pause hold pass"))
     await cell.until("the second attempt runs", lambda: len(cell.begins(item)) == 2)
     await cell.kill(victim)
@@ -40,7 +40,7 @@ async def test_a_crash_counts_as_an_attempt(cell):
 async def restarted_until(cell, done, most, wait=0.0, **options):
     """Replace each member that dies. Return True when `done`, and False after `most` deaths."""
     for _ in range(most):
-        member = cell.launch(mortal=True, static=True, **options)
+        member = cell.launch(lease=SHORT, static=True, **options)
 
         async def decided(member=member):
             return not member.alive() or await done()
@@ -52,7 +52,7 @@ async def restarted_until(cell, done, most, wait=0.0, **options):
     return False
 
 
-@cells("rabbit_quorum-key redis-none", crashes=True)
+@cells("rabbit_quorum-key redis-none", MORTAL)
 async def test_a_killer_takes_no_other_with_it(cell):
     options = {"attempts": 3, "workers": 4}
     await cell.register(static=True, **options)
@@ -73,7 +73,7 @@ async def test_a_killer_takes_no_other_with_it(cell):
         await cell.until_handled([killer, *others])
 
 
-@cells("postgres_lease-none", crashes=True)
+@cells("postgres_lease-none", MORTAL)
 @pytest.mark.parametrize("killer_is", ["beside", pytest.param("here", marks=pytest.mark.soak)])
 async def test_a_killer_spares_the_other_broker(cell, killer_is):
     options = {"attempts": 2, "beside": "sqlite"}

@@ -8,7 +8,7 @@ import pytest
 from streamfw.errors import Unroutable
 from tests.combinations.ledger import MAIN, OTHER
 
-from .cell import cells
+from .cell import FIGURE, cells
 
 GROUPS = (MAIN, OTHER)
 
@@ -27,7 +27,7 @@ async def test_free_processes_share_a_backlog(cell, record_property):
     await cell.until("a handler is at work", at_work)
     await cell.judge_soon("processes share", "all three members are at work", lambda: len(at_work()) == 3)
     if cell.keeps("processes share"):
-        record_property("seconds until free processes work", time.monotonic() - published)
+        record_property(FIGURE, time.monotonic() - published)
     cell.open_gate()
     await cell.until_handled(items)
 
@@ -39,11 +39,13 @@ async def test_a_free_process_gets_what_waits_behind_a_long_job(cell, record_pro
     await cell.until_handled(await cell.publish(*cell.items(200)))
     _, *quick = await cell.publish(long, *cell.items(5, "behind{}"))
     await cell.until("the long job has begun", lambda: cell.begins(long))
-    cell.launch()
-    launched = time.monotonic()
-    if cell.keeps("free process"):
+    if not cell.keeps("free process"):
+        cell.launch()  # its start may wait for the long job
+    else:
+        await cell.start()
+        started = time.monotonic()
         await cell.until_handled(quick)
-        record_property("seconds until free processes work", time.monotonic() - launched)
+        record_property(FIGURE, time.monotonic() - started)
     quick += await cell.publish(*cell.items(20, "later{}"))
     await cell.judge_soon("free process", "the quick jobs are handled", lambda: cell.has_handled(quick))
     cell.open_gate()

@@ -6,7 +6,7 @@ import pytest
 
 from streamfw import Limit
 
-from .cell import cells
+from .cell import ORDERED, cells
 from .service import BESIDE, PAUSE
 
 
@@ -25,6 +25,22 @@ async def test_a_waiting_key_holds_back_no_other(cell):
     if cell.ordered:
         assert cell.handled().keys() == set(others)
     await cell.until("the member is healthy", lambda: not cell.health())
+
+
+@cells("kafka_plain-key")
+async def test_a_waiting_key_holds_back_no_other_transaction(cell):
+    if not cell.refuses("transactions", transactional=True):
+        cell.judged_with = {"transactional": True}
+        _, others = await waiting_key(cell, 5, transactional=True)
+        await cell.judge_soon("waiting key", "the other keys are handled", lambda: cell.has_handled(others))
+
+
+@cells("postgres_wal-key", ORDERED)
+async def test_a_waiting_message_holds_back_its_partition(cell):
+    if not cell.refuses("order by partition", ordered_by="partition"):
+        cell.judged_with = {"ordered_by": "partition"}
+        _, others = await waiting_key(cell, 5, ordered_by="partition")
+        await cell.judge_soon("waiting key", "the other keys are handled", lambda: cell.has_handled(others))
 
 
 @cells("redis-key postgres_own_lease-key")
