@@ -82,6 +82,21 @@ SOAK = _patterns(
     ),
     *(f"unit/cli/test_cli_reload.py::test_{name}" for name in ("a_hangup", "many_changes", "a_signal", "a_handler")),
     *(f"unit/cli/test_cli_replace.py::test_{name}" for name in ("a_hangup", "another_hangup", "a_successor")),
+    # Deadly messages, with checks of one broker's records. tests/guarantees has the promise.
+    "postgres/*::test_one_crashing_row_among_a_thousand",
+    "redis/test_redis_streams.py::test_a_message_that_kills",
+    "kafka/*test_kafka_attempts.py::test_a_deadly_record*[workers",
+    # The tests of the public conformance kit that tests/guarantees repeats. Memory and SQLite keep them.
+    *(
+        f"conformance/test_{broker}.py::*::test_{name}"
+        for broker in ("postgres", "mysql", "kafka", "rabbit", "redis")
+        for name in (
+            *("two_processes_of_a_group", "every_group_handles", "order_over_workers", "a_batch_is_never"),
+            *("a_cancelled_handler", "attempts_end_in", "attempts_in_an_order", "what_cannot_be_decoded"),
+            *("a_handler_that_asks", "a_retry_that_is_not_counted", "a_retry_holds_up", "what_waits_for_a_retry"),
+            *("outcomes_by_value", "a_limit_holds", "requests_in_flight", "slow_messages_do_not_wait"),
+        )
+    ),
     # Clusters of three nodes, which overload two cores.
     "rabbit/*test_rabbit_cluster.py",
     "kafka/*test_kafka_publish.py::test_the_loss_of_a_leader",

@@ -1,4 +1,4 @@
-"""A process of a shared group: ``python -m tests.faults.shared_member DSN LEDGER LEASE [POISON]``.
+"""A process of a shared group: ``python -m tests.faults.shared_member DSN LEDGER LEASE``.
 
 It appends an `ENTRY` per handled message to its ledger. After SIGUSR1, it stores its replica's state beside that.
 """
@@ -19,14 +19,12 @@ ENTRY = struct.Struct("dqqq")  # time, number, address, attempt
 LOG = Log("jobs", partitions=2)
 
 
-def main(dsn, ledger, lease, poison=None):
+def main(dsn, ledger, lease):
     replica.SNAPSHOT_AFTER = 100_000  # so that suspended members fall behind the journal
     file = os.open(ledger, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
 
-    @subscriber(Shared(LOG, lease=float(lease)), ordered_by="key", workers=16, attempts=2 if poison else None)
+    @subscriber(Shared(LOG, lease=float(lease)), ordered_by="key", workers=16)
     async def work(number: int, message: Message) -> Retry | None:
-        if str(number) == poison:
-            os.kill(os.getpid(), signal.SIGKILL)
         if number > 0 and number % 997 == 0 and message.attempt == 1:
             return Retry(0.05)
         if number % 8 == 1:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.faults.kills import kill_run, poison_run
+from tests.faults.kills import kill_run
 from tests.services.postgres import Postgres
 
 
@@ -17,14 +17,3 @@ async def test_five_killed_workers_lose_nothing(database: Postgres, tmp_path: Pa
     assert run.verdict.handled == run.verdict.published == 2_000
     assert run.kills == 5
     assert run.left == 0
-
-
-@pytest.mark.parametrize("form", ["lease", "rowlock"])
-async def test_a_message_that_kills_its_process_is_the_only_dead_letter(
-    database: Postgres, tmp_path: Path, form: str
-) -> None:
-    run = await poison_run(database.dsn, tmp_path, messages=1_000, form=form)
-    assert run.verdict.good, run.verdict
-    assert run.dead == 1
-    assert run.left == 0
-    assert run.kills >= 3, "it was delivered at least three times"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.faults.own_faults import OwnRun, own_poison_run
+from tests.faults.own_faults import OwnRun
 from tests.faults.own_member import SUBSCRIBERS
 from tests.faults.own_tables import own_tables_run
 
@@ -21,8 +21,3 @@ async def test_faults_lose_nothing(database, tmp_path, form):
     assert not judged.faults
     assert judged.handled == judged.published > 0
     assert len(run.faults) == 4
-
-
-async def test_a_row_that_kills_its_process_is_the_only_dead_letter(database, tmp_path):
-    kills, _ = await own_poison_run(database, tmp_path, "poison_by_time")
-    assert kills >= 3

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from streamfw import Backoff, Message, subscriber
+from streamfw import Message, subscriber
 from streamfw.broker import Delivery
 from streamfw_kafka.protocol.group_consumer import GroupConsumer
 from tests.helpers import PATIENCE, eventually, pumps_of
@@ -94,25 +94,6 @@ async def test_messages_of_one_partition_one_after_another(kafka: Kafka) -> None
         await all_committed(kafka, name)
     assert running.done == {partition: [*range(partition, 150, 3)] for partition in range(3)}
     assert running.together == 3 and set(running.most.values()) == {1}
-
-
-async def test_a_key_keeps_its_order_over_retries_in_place(kafka: Kafka) -> None:
-    name, running = await topic(kafka, 2), Running()
-    failures: Counter[str] = Counter()
-    for key in ("a", "b", "c"):
-        await fill(kafka, name, numbers(range(40)), key=key.encode())
-
-    @subscriber(name, workers=4, ordered_by="key", backoff=Backoff(first=0.01))
-    async def handle(number: int, message: Message) -> None:
-        if number % 10 == 3 and message.attempt < 3:
-            failures[str(message.key)] += 1
-            raise LookupError("not yet")
-        await running.work(message.key, number)
-
-    async with app_of(kafka, handle).running():
-        await all_committed(kafka, name)
-    assert running.done == {key: list(range(40)) for key in "abc"}
-    assert failures == dict.fromkeys("abc", 4 * 2)
 
 
 # ------------------------------------------------------------------ back-pressure by count

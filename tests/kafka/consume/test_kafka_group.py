@@ -83,31 +83,6 @@ async def test_two_subscribers_of_an_app_in_one_group(kafka: Kafka) -> None:
     assert seen == Counter([*(("first", n) for n in range(90)), *(("second", n) for n in range(60))])
 
 
-async def test_two_apps_share_and_nothing_is_done_twice(kafka: Kafka) -> None:
-    name = await filled(kafka, 400, 4)
-    seen: dict[str, list[int]] = {"a": [], "b": []}
-
-    def app(which: str) -> App:
-        @subscriber(name, workers=4)
-        async def handle(number: int) -> None:
-            await asyncio.sleep(0.002)
-            seen[which].append(number)
-
-        return app_of(kafka, handle, rebalance_drain=5.0)
-
-    async with app("a").running() as first:
-        await eventually(lambda: len(seen["a"]) > 20)
-        async with app("b").running() as second:
-            await eventually(lambda: [len(source_of(each).group.parts) for each in (first, second)] == [2, 2])
-            await fill(kafka, name, numbers(range(400, 600)))
-            await all_committed(kafka, name)
-            assert seen["b"]
-        await eventually(lambda: len(source_of(first).group.parts) == 4)
-        await fill(kafka, name, numbers(range(600, 700)))
-        await all_committed(kafka, name)
-    assert sorted(seen["a"] + seen["b"]) == list(range(700))
-
-
 async def test_what_runs_when_partitions_return_counts(kafka: Kafka) -> None:
     """Longer than the drain: the partition comes back to the same member, and its settlement is taken."""
     name, group = await filled(kafka, 40, 4), new_name("group")

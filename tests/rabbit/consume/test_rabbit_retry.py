@@ -11,10 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from streamfw import App, Backoff, Message, subscriber
+from streamfw import App, Message, subscriber
 from streamfw.broker import Delivery, Settlement, Subscription
 from streamfw.errors import Rejected, Unroutable, Unsupported
-from streamfw.message import ERROR, ORIGIN_ATTEMPT
 from streamfw.outcome import Retry
 from streamfw.testing.conformance import Member
 from streamfw_rabbit import Exchange, RabbitBroker, RabbitQueue
@@ -27,7 +26,6 @@ from streamfw_rabbit.topology import retry_queues as retry
 from streamfw_rabbit.topology.retry_queues import LEVELS, LONGEST, Ladder, digits_of
 from tests.helpers import eventually, pumps_of
 from tests.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, outgoing, send, source_of
-from tests.rabbit.rabbit_kit import TransportName
 from tests.services.rabbit import Rabbit
 
 # ---------------------------------------------------------------------- the ladder
@@ -264,34 +262,6 @@ async def test_where_nothing_may_be_declared_nothing_is_taken_back(connection: R
 
 
 # ---------------------------------------------------------------------- in an app
-
-
-async def test_attempts_go_on_in_the_next_process(rabbit: Rabbit, transport: TransportName) -> None:
-    """A message that waits on the server survives its process, with the attempts that it has had."""
-    name = new_name()
-    attempts: list[int] = []
-    letters: list[Message] = []
-
-    @subscriber(name, attempts=3, backoff=Backoff(first=1.0, factor=1.0, jitter=False))
-    async def fail(message: Message) -> None:
-        attempts.append(message.attempt)
-        raise ValueError("always")
-
-    @subscriber(f"{name}.dead")
-    async def bury(message: Message) -> None:
-        letters.append(message)
-
-    def app() -> App:
-        return App(fail, bury, name="shop", brokers={"default": RabbitBroker(rabbit.url, transport=transport)})
-
-    async with app().running() as first:
-        await first.publish(name, {"id": 1})
-        await eventually(lambda: attempts)
-    async with app().running():
-        await eventually(lambda: letters, 20)
-    assert attempts == [1, 2, 3]
-    assert letters[0].headers[ORIGIN_ATTEMPT] == "3"
-    assert letters[0].headers[ERROR] == "ValueError: always"
 
 
 # ---------------------------------------------------------------------- delayed publishing

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from streamfw import App, Batch, Message, Retry, subscriber
+from streamfw import Batch, Message, Retry, subscriber
 from streamfw.broker import Settlement, Subscription
 from streamfw.errors import (
     BrokerClosed,
@@ -404,26 +404,6 @@ async def test_who_was_ousted_stores_nothing_any_more(rabbit: Rabbit, on: Desk) 
         (error,) = await one.settle(taken[:1])
         assert type(error) is PartitionRevoked
         assert not await thief.is_ours()
-
-
-async def test_the_order_holds_over_processes(rabbit: Rabbit) -> None:
-    store, seen = MemoryOffsets(), []
-
-    def make() -> App:
-        @subscriber(Stream(NAME, store=store), ordered_by="key", workers=4)
-        async def handle(number: int) -> None:
-            await asyncio.sleep(0.001 * (number % 3))
-            seen.append(number)
-
-        return app_of(rabbit, handle)
-
-    async with desk(rabbit, store) as on, make().running():
-        await on.fill(200, key="a")
-        await eventually(lambda: len(seen) > 50)
-        async with make().running():
-            await on.fill(100, first=200, key="a")
-            await eventually(lambda: len(seen) > 250)
-    assert seen == list(range(len(seen)))
 
 
 async def test_a_process_that_is_killed_is_followed_from_what_it_stored(rabbit: Rabbit, database: Postgres) -> None:
