@@ -74,9 +74,9 @@ class Properties(msgspec.Struct, gc=False, kw_only=True):
     """The properties of a message (AMQP 0-9-1, Basic, "content properties").
 
     `raw_headers` is the header table, as a dict or still encoded. Read it with `headers`. `timestamp` is in seconds
-    since 1970. AMQP has whole seconds, and values beyond 2106 are read as milliseconds, because some clients write
+    since 1970. AMQP has whole seconds, and values beyond 2106 are read as smaller units, because some clients write
     those. `expiration` is a text of milliseconds. `message_type` is AMQP's ``type``. The text of a property has at most
-    255 bytes of UTF-8. An empty text means no value.
+    255 bytes of UTF-8, and other bytes are read as escapes. An empty text means no value.
     """
 
     raw_headers: bytes | dict[str, FieldValue] | None = None

@@ -4,13 +4,17 @@ Type letters: https://www.rabbitmq.com/amqp-0-9-1-errata.html, section 3. Decodi
 library under aiormq), so both transports agree. Encoding differs where pamqp would lose something. Floats have 64 bits,
 not 32. Names keep their order, and names of more than 255 bytes are an error instead of being cut at 128. `bytes` are
 allowed.
+
+The server does not check names, times and nesting. Decoding changes a field that Python cannot represent, so that it
+costs no other: see `escaped`, `RawTime` and `_DEEPEST`.
 """
 
 from __future__ import annotations
 
+import hashlib
 import struct
 from collections.abc import Callable, Mapping
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any, Final
 
@@ -19,6 +23,7 @@ __all__ = [
     "SEQUENCE_HEADER",
     "decode_table",
     "encode_table",
+    "escaped",
     "seconds",
     "sequence",
     "sequence_entry",
@@ -37,7 +42,7 @@ _FIXED: Final = {
 }  # fmt: skip
 _LENGTH: Final = struct.Struct(">I")
 _DECIMAL: Final = struct.Struct(">BI")
-_SECONDS: Final = struct.Struct(">Q")
+_SECONDS: Final = struct.Struct(">q")
 _DOUBLE: Final = struct.Struct(">d")
 # Integers get the smallest type that holds them, as in pamqp.
 _INTEGERS: Final = (
@@ -48,7 +53,23 @@ _INTEGERS: Final = (
     (0, 2**32 - 1, b"i", struct.Struct(">I")),
     (-(2**63), 2**63 - 1, b"l", struct.Struct(">q")),
 )
-_BROKEN: Final = (IndexError, struct.error, ValueError, OverflowError, OSError, RecursionError)
+_BROKEN: Final = (IndexError, struct.error, ValueError)
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_YEAR_2106: Final = 2**32
+_YEAR_10000: Final = 253_402_300_800
+_DEEPEST: Final = 32  # lists and tables below this level stay encoded, as a byte array
+
+
+class RawTime(int):
+    """A timestamp that is neither seconds nor milliseconds. It is read as its number, and written as a timestamp."""
+
+
+def escaped(raw: bytes) -> str:
+    """Return a short string that is not UTF-8 as text with escapes (``\\xff``), which fits a short string again."""
+    text = raw.decode(errors="backslashreplace").encode()
+    if len(text) > 255:
+        text = text[:223] + hashlib.sha256(raw).hexdigest()[:32].encode()
+    return text.decode(errors="ignore")
 
 
 def short_string(text: str) -> bytes:
@@ -96,17 +117,20 @@ def decode_table(table: bytes) -> dict[str, Any]:
     return decoded
 
 
-def _table(data: bytes, at: int, end: int) -> dict[str, Any]:
+def _table(data: bytes, at: int, end: int, depth: int = 0) -> dict[str, Any]:
     decoded: dict[str, Any] = {}
     while at < end:
         start = at + 1
         at = _within(start + data[at], end)
-        name = data[start:at].decode()
-        decoded[name], at = _value(data, at, end)
+        try:
+            name = data[start:at].decode()
+        except UnicodeDecodeError:
+            name = escaped(data[start:at])
+        decoded[name], at = _value(data, at, end, depth)
     return decoded
 
 
-def _value(data: bytes, at: int, end: int) -> tuple[Any, int]:
+def _value(data: bytes, at: int, end: int, depth: int) -> tuple[Any, int]:
     """Return the value at `at`, which starts with its type, and where the next one starts."""
     letter = data[_within(at + 1, end) - 1]
     at += 1
@@ -123,6 +147,12 @@ def _value(data: bytes, at: int, end: int) -> tuple[Any, int]:
         unpack, size = fixed
         _within(at + size, end)
         return unpack(data, at)[0], at + size
+    if letter in b"AF":
+        if depth == _DEEPEST:
+            return _bytes(data, at, end)
+        last = _within(at + 4 + _LENGTH.unpack_from(data, at)[0], end)
+        read = _array if letter == ord("A") else _table
+        return read(data, at + 4, last, depth + 1), last
     other = _OTHERS.get(letter)
     if other is None:
         raise ValueError(f"unknown type {bytes((letter,))!r}")
@@ -149,15 +179,23 @@ def _decimal(data: bytes, at: int, end: int) -> tuple[Decimal, int]:
     return Decimal(number) * (Decimal(10) ** -scale), at + 5
 
 
-def _time(data: bytes, at: int, end: int) -> tuple[datetime, int]:
+def _time(data: bytes, at: int, end: int) -> tuple[datetime | RawTime, int]:
     _within(at + 8, end)
-    return datetime.fromtimestamp(seconds(_SECONDS.unpack_from(data, at)[0]), tz=UTC), at + 8
+    (value,) = _SECONDS.unpack_from(data, at)
+    if -_YEAR_2106 < value < 1000 * _YEAR_10000:
+        return _EPOCH + timedelta(seconds=seconds(value)), at + 8
+    return RawTime(value), at + 8
 
 
 def seconds(value: int) -> float:
     """Decode a timestamp in seconds. Values beyond 2106 count as milliseconds, as in pamqp, because some clients write
-    those."""
-    return value / 1000.0 if value > 0xFFFFFFFF else value
+    those. If that is beyond the calendar, they count as microseconds or nanoseconds."""
+    if abs(value) < _YEAR_2106:
+        return value
+    scaled = value / 1000.0
+    while not -_YEAR_2106 < scaled < _YEAR_10000:
+        scaled /= 1000.0
+    return scaled
 
 
 def _bytes(data: bytes, at: int, end: int) -> tuple[bytearray, int]:
@@ -166,19 +204,12 @@ def _bytes(data: bytes, at: int, end: int) -> tuple[bytearray, int]:
     return bytearray(data[start:at]), at
 
 
-def _array(data: bytes, at: int, end: int) -> tuple[list[Any], int]:
-    last = _within(at + 4 + _LENGTH.unpack_from(data, at)[0], end)
-    at += 4
+def _array(data: bytes, at: int, end: int, depth: int) -> list[Any]:
     values = []
-    while at < last:
-        value, at = _value(data, at, last)
+    while at < end:
+        value, at = _value(data, at, end, depth)
         values.append(value)
-    return values, at
-
-
-def _inner_table(data: bytes, at: int, end: int) -> tuple[dict[str, Any], int]:
-    last = _within(at + 4 + _LENGTH.unpack_from(data, at)[0], end)
-    return _table(data, at + 4, last), last
+    return values
 
 
 _OTHERS: Final[dict[int, Callable[[bytes, int, int], tuple[Any, int]]]] = {
@@ -188,8 +219,6 @@ _OTHERS: Final[dict[int, Callable[[bytes, int, int], tuple[Any, int]]]] = {
     ord("D"): _decimal,
     ord("T"): _time,
     ord("x"): _bytes,
-    ord("A"): _array,
-    ord("F"): _inner_table,
 }
 
 
@@ -218,7 +247,7 @@ def _encoded(value: Any) -> bytes:
     if kind is bool:
         return b"t\1" if value else b"t\0"
     if isinstance(value, int):
-        return _integer(value)
+        return b"T" + _SECONDS.pack(value) if kind is RawTime else _integer(value)
     if isinstance(value, float):
         return b"d" + _DOUBLE.pack(value)
     if isinstance(value, datetime):

@@ -2,8 +2,8 @@
 
 Most servers do not check whether text in a message is UTF-8, so any publisher can write anything. aiormq decodes the
 properties of every message. If that fails, it ends the connection, and again when the message is redelivered. With this
-reader, only that message is affected. Its properties stay encoded (`DamagedHeader`), and undecodable names become
-empty.
+reader, only that message is affected. Our own decoder reads its properties (`DamagedHeader`), and an undecodable
+exchange or routing key becomes empty.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _NAMES: Final[dict[tuple[int, int], tuple[int | None, ...]]] = {
 
 
 class DamagedHeader(ContentHeader):
-    """The header of a message with undecodable properties. `raw` are the received bytes."""
+    """The header of a message whose properties pamqp cannot decode. `raw` are the received bytes."""
 
     def __init__(self, body_size: int, raw: bytes) -> None:
         super().__init__(0, body_size, commands.Basic.Properties())
@@ -73,7 +73,7 @@ class FrameReader:
             raise AMQPConnectionError(f"Server connection reset: {error!r}") from error
         try:
             return pamqp.frame.unmarshal(start + payload)
-        except (PAMQPException, ValueError, OverflowError, OSError, struct.error, IndexError) as error:
+        except (PAMQPException, ValueError, OverflowError, OSError, struct.error, IndexError, RecursionError) as error:
             frame = _damaged(kind, payload)
             if frame is None:
                 raise AMQPConnectionError(f"a malformed frame: {error!r}") from error

@@ -24,7 +24,9 @@ from .channel import Properties, RawDelivery, Returned, Transport
 from .channel_base import BaseChannel, told
 from .connection import ServerConnection, WriteQueue
 from .field_tables import SEQUENCE_HEADER
+from .field_tables import sequence as sequence_in
 from .frame_reader import DamagedHeader, properties_of
+from .properties import header_table
 
 __all__ = ["LibraryChannel", "LibraryConnection", "LibraryDelivery"]
 
@@ -123,6 +125,8 @@ class _Frames(asyncio.Queue[Any]):
             self._channel.was_delivered(LibraryDelivery(frame.delivery_tag or 0, frame, header, body))
         elif frame is not None:
             sequence = (header.properties.headers or {}).get(SEQUENCE_HEADER)
+            if isinstance(header, DamagedHeader):
+                sequence = sequence_in(header_table(header.raw))
             returned = Returned(frame.reply_code or 0, frame.reply_text or "")
             self._channel._was_returned(returned, sequence if isinstance(sequence, int) else None)
 

@@ -202,7 +202,7 @@ def _text(value: FieldValue) -> bytes | None:
 
 
 def _json(value: object) -> object:
-    return str(value)
+    return int(value) if isinstance(value, int) else str(value)
 
 
 def put_aside_by(table: Mapping[str, FieldValue]) -> tuple[str, str] | None:

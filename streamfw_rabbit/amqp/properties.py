@@ -37,7 +37,7 @@ _Plan: TypeAlias = "tuple[int, tuple[tuple[str, str], ...]]"
 _plans: dict[int, _Plan] = {}
 _FLAGS: Final = struct.Struct(">H")
 _LENGTH: Final = struct.Struct(">I")
-_SECONDS: Final = struct.Struct(">Q")
+_SECONDS: Final = struct.Struct(">q")
 # A process uses few different values. Message ids are not cached.
 _common: Callable[[str], bytes] = lru_cache(1024)(_tables.short_string)
 
@@ -52,7 +52,10 @@ def decode(data: bytes, *, hide: bool = True) -> Properties:
         for name, kind in plan:
             if kind == "s":
                 end = at + 1 + data[at]
-                values[name] = data[at + 1 : end].decode()
+                try:
+                    values[name] = data[at + 1 : end].decode()
+                except UnicodeDecodeError:
+                    values[name] = _tables.escaped(data[at + 1 : end])
             elif kind == "o":
                 end = at + 1
                 values[name] = data[at]
@@ -66,7 +69,7 @@ def decode(data: bytes, *, hide: bool = True) -> Properties:
                 end = at + 8
                 values[name] = _tables.seconds(_SECONDS.unpack_from(data, at)[0])
             at = end
-    except (IndexError, struct.error, UnicodeDecodeError) as error:
+    except (IndexError, struct.error) as error:
         raise ValueError(f"malformed message properties ({error}): {data[:60]!r}") from None
     if at > len(data):
         raise ValueError(f"malformed message properties (they end early): {data[:60]!r}")

@@ -63,13 +63,15 @@ async def test_a_letter_that_cannot_be_read_stops_nobody(
     await other.left(dead, 3)
     letters = await connection.dead_letters(dead)
     shown = await letters.list()
-    assert [(one.message_id, one.body) for one in shown] == [("one", b"0"), ("", b"1"), ("three", b"2")]
-    assert f"malformed {part}" in shown[1].headers["malformed-properties"]
+    escaped = r"b\xff\xff-id"
+    identity, headers = ("", {escaped: "1"}) if part == "header table" else (escaped, {})
+    assert [(one.message_id, one.body) for one in shown] == [("one", b"0"), (identity, b"1"), ("three", b"2")]
+    assert dict(shown[1].headers) == headers
     assert await letters.purge(["one"]) == 1
     async with member(connection, dead, "undertaker") as taker:
         taken = await taker.take(2)
         assert [delivery.body for delivery in taken] == [b"1", b"2"]
-        assert f"malformed {part}" in taken[0].headers["malformed-properties"]
+        assert (taken[0].message_id, dict(taken[0].headers)) == (identity, headers)
         await taker.acknowledge(taken)
     assert connection.consuming.connects == 1
 

@@ -158,8 +158,7 @@ async def test_a_malformed_message_is_bad_alone(rabbit: Rabbit, transport: Trans
         tap = await r.consumer()
         good, bad, after = await tap.until(3)
         assert (good.properties.message_id, after.properties.message_id) == ("good", "good too")
-        with pytest.raises(ValueError, match="malformed message properties"):
-            _ = bad.properties
+        assert (bad.properties.message_id, bad.properties.headers) == (r"b\xff\xff-id", {"a": 1})
         assert (bad.body, bad.routing_key) == (b"body", "q")
         assert tap.channel.ack(3, multiple=True)
         assert tap.channel.closed is None

@@ -82,16 +82,15 @@ def damaged(good: bytes, bad: bytes) -> FrameReader:
 
 
 @pytest.mark.parametrize(
-    ("good", "bad", "said"),
-    [(b"id-1", b"id\xff1", "malformed message properties"), (b"\x01a", b"\x01\xff", "malformed header table")],
+    ("good", "bad", "read"),
+    [(b"id-1", b"id\xff1", (r"id\xff1", {"a": 1})), (b"\x01a", b"\x01\xff", ("id-1", {r"\xff": 1}))],
 )
-async def test_properties_that_cannot_be_decoded_are_kept_as_they_came(good: bytes, bad: bytes, said: str) -> None:
+async def test_properties_that_are_no_text_are_escaped(good: bytes, bad: bytes, read: object) -> None:
     reader = damaged(good, bad)
     _, channel, header = await anext(reader)
     assert isinstance(header, DamagedHeader)
     assert (channel, header.body_size) == (3, 4)
-    with pytest.raises(ValueError, match=said):
-        _ = properties_of(header).headers
+    assert (properties_of(header).message_id, properties_of(header).headers) == read
     assert type((await anext(reader))[2]) is ContentBody
 
 

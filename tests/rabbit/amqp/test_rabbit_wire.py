@@ -521,12 +521,14 @@ def test_malformed_input_is_a_value_error(data: bytes) -> None:
     assert isinstance(_content.header_table(data), bytes)
 
 
-def test_a_table_that_is_nested_without_end_is_a_value_error() -> None:
+def test_a_table_that_is_nested_without_end_is_cut() -> None:
     table = b""
     for _ in range(10_000):
         table = b"\1aF" + struct.pack(">I", len(table)) + table
-    with pytest.raises(ValueError, match="malformed header table"):
-        _tables.decode_table(table)
+    value = _tables.decode_table(table)["a"]
+    for _ in range(32):
+        value = value["a"]
+    assert value == table[33 * 7 :]
 
 
 @pytest.mark.parametrize(
@@ -556,7 +558,7 @@ def test_what_amqp_cannot_hold_is_refused(table: dict[str, Any], error: type[Exc
         Properties(content_type="é" * 128),
         Properties(priority=256),
         Properties(delivery_mode=-1),
-        Properties(timestamp=-1),
+        Properties(timestamp=2.0**63),
         Properties(timestamp=float("inf")),
     ],
 )
