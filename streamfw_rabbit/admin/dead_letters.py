@@ -44,7 +44,7 @@ from streamfw_rabbit.amqp.message_headers import (
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import ChannelGone
 from streamfw_rabbit.publish.publisher import RabbitPublisher
-from streamfw_rabbit.topology.declarations import group_queue, is_kept
+from streamfw_rabbit.topology.declarations import group_queue, has_exchange, is_group_queue, is_kept
 
 if TYPE_CHECKING:
     from aiormq.abc import DeliveredMessage
@@ -230,6 +230,7 @@ class RabbitDeadLetters(DeadLetters):
     ) -> None:
         self._supervisor, self._publishing, self._name = supervisor, publishing, name
         self._is_closed = is_closed
+        self._clashes: dict[str, bool] = {}
 
     def _check_open(self) -> None:
         if self._is_closed():
@@ -311,10 +312,20 @@ class RabbitDeadLetters(DeadLetters):
                 "subscribe to the dead letters to handle it"
             )
         properties.raw_headers = {name: value for name, value in table.items() if name not in DEAD_LETTER_HEADERS}
+        origin = visible_headers(one.properties).get(ORIGIN)
         for queue in _origins(one):
+            if queue == origin and await self._is_another_groups(queue):
+                continue
             if await _passed_on(self._publishing, one, queue, properties, self._name):
                 return True
         return False
+
+    async def _is_another_groups(self, origin: str) -> bool:
+        """Return whether `origin` is a plain name, and the queue of that name belongs to a group of another."""
+        if origin not in self._clashes:
+            is_groups = await is_group_queue(self._supervisor, origin)
+            self._clashes[origin] = is_groups and await has_exchange(self._supervisor, origin)
+        return self._clashes[origin]
 
 
 def _origins(one: Taken) -> list[str]:

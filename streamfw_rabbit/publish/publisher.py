@@ -69,7 +69,7 @@ class RabbitPublisher:
         self._priorities = settings.priorities
         self.keeper = QueueKeeper(asking, settings.keep_queues)
         """Keeps the queues in which published messages wait without a consumer."""
-        self._names = Routing(asking, supervisor, settings, self.keeper.keep)
+        self._names = Routing(asking, supervisor, settings, self.keeper)
         self._routes = self._names.known
         self._inboxes: dict[str, ConfirmChannel] = {}
         self._addresses = ReplyAddresses(settings)

@@ -1,4 +1,4 @@
-"""Finds out where a name leads: to the exchange with that name, or else to the queue.
+"""Finds out where a name leads: to the exchange with that name, or else to the queue, unless that is a group's.
 
 Publishing to an exchange that does not exist closes the channel, with everything that is under way on it. So each name
 is looked up before the first publish.
@@ -7,7 +7,6 @@ is looked up before the first publish.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
@@ -28,7 +27,8 @@ from streamfw_rabbit.amqp.message_headers import FROM
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import AccessRefused, NotFound, TopologyMismatch
 from streamfw_rabbit.settings import Settings
-from streamfw_rabbit.topology.declarations import delays_of
+from streamfw_rabbit.topology.declarations import delays_of, is_group_queue, mark_of
+from streamfw_rabbit.topology.keeper import QueueKeeper
 from streamfw_rabbit.topology.queue import EXCHANGE_NAME, name_mistake
 from streamfw_rabbit.topology.retry_queues import LONGEST, Ladder
 from streamfw_rabbit.topology.server_versions import GUARDED_LOOKUPS
@@ -66,16 +66,16 @@ def failure(kind: type[PublishError], message: Outgoing, text: str) -> PublishEr
 
 
 class Routing:
-    """The names that were published to. `asking` is the connection for lookups. `keep` gets the queues of delays."""
+    """The names that were published to. `asking` is the connection for lookups."""
 
     def __init__(
         self,
         asking: ConnectionSupervisor,
         publishing: ConnectionSupervisor,
         settings: Settings,
-        keep: Callable[[str], None],
+        keeper: QueueKeeper,
     ) -> None:
-        self._publishing, self._keep, self._off = publishing, keep, settings.declare == "off"
+        self._publishing, self._keeper, self._off = publishing, keeper, settings.declare == "off"
         self._asking, self._declares = asking, settings.declare == "declare"
         self.known: dict[str, Route] = {}
         self._finding: dict[str, asyncio.Task[Route | PublishError]] = {}
@@ -106,12 +106,11 @@ class Routing:
         loop = self._loop
         while True:
             try:
+                await self._keeper.declare_on_demand(name)
                 route = await self._look_up(name, deadline)
             except TimeoutError:
                 kind = Unavailable if self._publishing.blocked_since is None else Blocked
                 return kind(f"looking for exchange {name!r} took too long: {self._publishing.describe()}")
-            except NotFound:
-                route = Route("", name, until=loop.time() + _TRUSTED)
             except BrokerClosed:
                 raise
             except BrokerError as error:
@@ -121,16 +120,32 @@ class Routing:
                     return refused
                 await asyncio.sleep(0.05)
                 continue
+            if route is None:
+                return Unroutable(
+                    f"it has no subscriber. The queue {name!r} belongs to a group of {name.rpartition('.')[0]!r}, as "
+                    f"the exchange {mark_of(name)!r} shows: publish to that name"
+                )
             if len(self.known) >= _NAMES:
                 del self.known[next(iter(self.known))]
             self.known[name] = route
             return route
 
-    async def _look_up(self, name: str, deadline: float) -> Route:
+    async def _look_up(self, name: str, deadline: float) -> Route | None:
+        """Return None if the name would only lead to the queue of a group."""
+        connection = await self._asking.connected(max(0.0, deadline - self._loop.time()))
+        may_ask = not self._off or connection.server_version < GUARDED_LOOKUPS
+        try:
+            route = await self._to_exchange(name, deadline, may_ask)
+        except NotFound:
+            route = Route("", name, until=self._loop.time() + _TRUSTED)
+        if not route.exchange and may_ask and await is_group_queue(self._asking, name):
+            return None
+        return route
+
+    async def _to_exchange(self, name: str, deadline: float, may_ask: bool) -> Route:
         """Raises `NotFound` if there is no exchange of this name."""
         doing = f"looking for exchange {name!r}"
-        connection = await self._asking.connected(max(0.0, deadline - self._loop.time()))
-        if not self._off or connection.server_version < GUARDED_LOOKUPS:
+        if may_ask:
             with suppress(AccessRefused):
                 async with self._asking.declarations(doing) as channel:
                     await channel.exchange_declare(name, passive=True)
@@ -155,7 +170,7 @@ class Routing:
         if route.delays is None:
             route.delays = delays_of(route.exchange, message.name)
         try:
-            way = await route.delays.way(self._asking, message.delay, self._keep)
+            way = await route.delays.way(self._asking, message.delay, self._keeper.keep)
         except NotFound as error:
             raise failure(Unroutable, message, f"delay={message.delay}: there is no queue {message.name!r}") from error
         except TopologyMismatch as error:

@@ -7,14 +7,18 @@
 | its dead letters, `orders.dead` | an ordinary name; without a group, the quorum queue ``orders.dead`` |
 | pauses | see `retry_queues`: ``orders.shop.retry``, and ``orders.delay`` for delayed publishing |
 
+A queue does not tell whose it is. So the unbound exchange ``orders.shop.retry.0`` marks the queue of a group, and a
+publish to the name ``orders.shop`` does not fall back to it. The rights for the retry queues cover that name.
+
 The exchange of each name has ``<name>.kept`` as its alternate exchange, even if that does not exist. So dead letters
 are stored as long as no group has subscribed to them.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final
 
 import aiormq
@@ -24,7 +28,7 @@ from streamfw.broker import Subscription
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw_rabbit.amqp.channel import FieldValue
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
-from streamfw_rabbit.errors import ChannelGone, NotFound, PreconditionFailed, TopologyMismatch
+from streamfw_rabbit.errors import AccessRefused, ChannelGone, NotFound, PreconditionFailed, TopologyMismatch
 from streamfw_rabbit.settings import Declare, Settings
 
 from .queue import EXCHANGE_NAME, Binding, Exchange, RabbitQueue, name_mistake
@@ -34,20 +38,27 @@ from .server_versions import ACTIVE_BY_PRIORITY, QUORUM_PRIORITIES, Version, req
 __all__ = [
     "Plan",
     "declare",
+    "declare_kept",
     "declared",
     "delays_of",
     "delete",
     "group_queue",
+    "has_exchange",
+    "is_group_queue",
     "is_kept",
     "is_missing",
     "ladders_of",
+    "mark_of",
     "plain_mistakes",
     "plan_of",
     "queue_ladder",
     "retries",
 ]
 
+log = logging.getLogger("streamfw.rabbit")
+
 _TYPE: Final = "x-queue-type"
+_SERVER_REMOVES: Final = ("x-message-ttl", "x-max-length", "x-max-length-bytes")
 _KEPT: Final = ".kept"
 _BUILT_IN: Final = frozenset({"direct", "fanout", "topic", "headers"})
 # Delivery limit of the queue that stores dead letters. Listing them counts as a delivery.
@@ -55,6 +66,10 @@ _LOOKS: Final = 1_000_000
 _COMMAND_INVALID: Final = 503
 _UNKNOWN_TYPE: Final = "unknown exchange type '"
 _PLUGIN: Final = "is the plugin enabled that brings the type?"
+_LEFT_BEHIND: Final = (
+    "%s: %r stays when the queue is deleted, because the server moves expired or surplus messages there; if each "
+    "process has its own queue, give them one dead_letter=, or None"
+)
 _LADDER: Final = len(f".{RETRY}.{1000 * 2 ** (LEVELS - 1)}")
 
 
@@ -71,10 +86,23 @@ class Plan(msgspec.Struct, kw_only=True):
     bindings: Sequence[Binding] = ()
     dead_letter: str | None = None
 
+    @property
+    def dead_letter_on_demand(self) -> bool:
+        """Return whether the dead letters are declared only with the first one. They are named after a temporary queue,
+        so each process may leave its own behind. The server does not declare them, so it must not need them."""
+        source = self.source
+        server_needs_them = source.type != "classic" or any(name in self.arguments for name in _SERVER_REMOVES)
+        return self.dead_letter == f"{self.queue}.dead" and not source.lasting and not server_needs_them
+
 
 def group_queue(name: str, group: str) -> str:
     """Return the name of a group's queue. It is unique, because the part behind the last dot is only the group."""
     return f"{name}.{group.replace('+', '+2B').replace('.', '+2E')}"
+
+
+def mark_of(queue: str) -> str:
+    """Return the name of the exchange that marks a group's queue."""
+    return f"{queue}.{RETRY}.0"
 
 
 def plan_of(subscription: Subscription, settings: Settings) -> Plan:
@@ -217,16 +245,43 @@ async def _declare_all(supervisor: ConnectionSupervisor, plan: Plan, server: Ver
     except TopologyMismatch as error:
         await _require_type(supervisor, plan.queue, str(plan.arguments[_TYPE]), doing, error)
         raise
-    if plan.dead_letter is not None:
-        await _declare_kept(supervisor, plan.dead_letter, plan.where)
+    if plan.dead_letter is not None and not plan.dead_letter_on_demand:
+        await declare_kept(supervisor, plan.dead_letter, plan.where)
+        if plan.dead_letter == f"{plan.queue}.dead" and (source.exclusive or source.auto_delete):
+            log.warning(_LEFT_BEHIND, plan.where, plan.dead_letter)
     if plan.exchange is not None:
+        await _mark(supervisor, plan)
         await _declare_name(supervisor, plan.exchange, plan.where)
     for binding in plan.bindings:
         await _declare_exchange(supervisor, binding.exchange, plan, server)
     if plan.exchange is not None or plan.bindings:
         await _bind(supervisor, plan)
     for ladder in _ladders_to(plan):
-        await ladder.bind_again(supervisor)
+        # Delayed messages for an exchange with the queue's name use the same ladder.
+        if ladder.name != f"{plan.queue}.delay" or not await has_exchange(supervisor, plan.queue):
+            await ladder.bind_again(supervisor)
+
+
+async def _mark(supervisor: ConnectionSupervisor, plan: Plan) -> None:
+    try:
+        async with supervisor.declarations(f"{plan.where}: marking queue {plan.queue!r} as a group's") as channel:
+            await channel.exchange_declare(mark_of(plan.queue), exchange_type="fanout", durable=True, internal=True)
+    except AccessRefused as error:
+        log.warning("%s; without it, a publish to the name %r reaches this group", error, plan.queue)
+
+
+async def is_group_queue(supervisor: ConnectionSupervisor, queue: str) -> bool:
+    """Return whether a queue is marked as that of a group. Raises a `BrokerError`."""
+    may_be = "." in queue and not queue.startswith("amq.") and _can_have_ladders(queue)
+    return may_be and await has_exchange(supervisor, mark_of(queue))
+
+
+async def has_exchange(supervisor: ConnectionSupervisor, name: str) -> bool:
+    """Return whether an exchange exists, as far as the user may know. Raises a `BrokerError`."""
+    with suppress(NotFound, AccessRefused):
+        await _look_for_exchange(supervisor, name, f"{name!r}")
+        return True
+    return False
 
 
 async def _require_type(
@@ -351,7 +406,7 @@ async def _declare_name(supervisor: ConnectionSupervisor, name: str, where: str)
             raise
 
 
-async def _declare_kept(supervisor: ConnectionSupervisor, name: str, where: str) -> None:
+async def declare_kept(supervisor: ConnectionSupervisor, name: str, where: str) -> None:
     """Declare a name whose messages are stored while it has no group."""
     async with supervisor.declarations(f"{where}: declaring the dead letter {name!r}") as channel:
         await channel.exchange_declare(f"{name}{_KEPT}", exchange_type="fanout", durable=True)
@@ -402,4 +457,5 @@ async def delete(supervisor: ConnectionSupervisor, queue: str) -> int:
     async with supervisor.declarations(f"deleting queue {queue!r}") as channel:
         gone = await channel.queue_delete(queue)
         waited = await queue_ladder(queue).delete(channel)
+        await channel.exchange_delete(mark_of(queue))
     return waited + (gone.message_count or 0 if gone is not None else 0)

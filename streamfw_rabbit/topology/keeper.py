@@ -22,7 +22,7 @@ from streamfw_rabbit.amqp.idle_consumers import idle_consumers
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import NotFound
 
-from .declarations import Plan, ladders_of
+from .declarations import Plan, declare_kept, ladders_of
 from .retry_queues import Ladder
 
 __all__ = ["QueueKeeper"]
@@ -43,6 +43,7 @@ class QueueKeeper:
         self._wanted: dict[str, bool] = {}  # True: the last attempt was refused
         self._adding: str | None = None
         self._plans: dict[str, Plan] = {}
+        self._on_demand: dict[str, str] = {}  # names of dead letters, and their subscriptions
         self._unsearched: dict[str, Ladder] = {}
         self._more_queues, self._more_ladders = Signal(), Signal()
         self._tasks: list[asyncio.Task[None]] = []
@@ -57,7 +58,12 @@ class QueueKeeper:
 
     def keep_for(self, plan: Plan) -> None:
         """Keep the dead letters and the existing retry queues of a subscription that was just declared."""
-        if plan.declare != "declare" or not self._started():
+        if plan.declare != "declare":
+            return
+        if plan.dead_letter is not None and plan.dead_letter_on_demand:
+            self._on_demand[plan.dead_letter] = plan.where
+            return
+        if not self._started():
             return
         if plan.source.lasting:
             self._plans[plan.queue] = plan
@@ -65,6 +71,12 @@ class QueueKeeper:
             self.keep(plan.dead_letter)
         self._unsearched |= {ladder.name: ladder for ladder in ladders_of(plan)}
         self._more_ladders.set()
+
+    async def declare_on_demand(self, name: str) -> None:
+        """Declare and keep `name` if it is a temporary queue's name for dead letters. Raises a `BrokerError`."""
+        if name in self._on_demand:
+            await declare_kept(self._supervisor, name, self._on_demand[name])
+            self.keep(name)
 
     async def close(self) -> None:
         """End the consumers."""
