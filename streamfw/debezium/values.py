@@ -119,7 +119,7 @@ class ColumnReader:
         if bytes in wanted:
             if name not in ("hex", "bytea") and _HEX(value):
                 raise self._ambiguous("it looks like binary.handling.mode=hex", "hex", "bytea")
-            return bytes.fromhex(value) if name == "hex" else b64decode(value, b"-_")
+            return bytes.fromhex(value) if name == "hex" else b64decode(value.replace("-", "+").replace("_", "/"))
         if name in ("date", "time", "timestamp") or wanted == {dt.date}:  # time.precision.mode=isostring
             return value.removesuffix("Z")
         if (name == "interval" or dt.timedelta in wanted) and (parts := _INTERVAL(value)):

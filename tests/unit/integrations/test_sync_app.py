@@ -70,12 +70,13 @@ def test_after_a_fork_it_says_what_is_wrong(tmp_path: Path) -> None:
     script = tmp_path / "forking.py"
     script.write_text(
         """
-import os
+import os, warnings
 from streamfw import App
 from streamfw.errors import NotRunning
 from streamfw.integrations.sync import SyncApp
 events = SyncApp(App(broker="memory://"))
 events.publish("orders", 1)
+warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # from Python 3.12 on
 if os.fork() == 0:
     try:
         events.publish("orders", 2)
