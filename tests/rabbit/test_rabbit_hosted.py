@@ -274,13 +274,14 @@ async def test_without_declarations_read_and_write_are_enough(hosted, transport,
 
 @pytest.mark.parametrize("declare", ["declare", "off"])
 async def test_a_refused_write_is_rejected(hosted, transport, declare):
-    async with connected(hosted) as owner, member(owner, "orders"):
+    async with connected(hosted) as owner, member(owner, "orders"), raw(hosted) as other:
+        await other.declare("jobs")
         hosted.permit("", "", "")
     async with connected(hosted, declare=declare, transport=transport) as connection:
-        for name in ("orders", "orders.shop", "orders.shop", "amq.rabbitmq.reply-to.x"):
+        for name in ("orders", "jobs", "jobs", "amq.rabbitmq.reply-to.x"):
             (error,) = await connection.publish([outgoing(name)])
             assert (type(error), type(error.__cause__)) == (Rejected, AccessRefused), error
-        assert await send(connection, outgoing("orders.shop"), outgoing("orders.shop")) == [Rejected] * 2
+        assert await send(connection, outgoing("jobs"), outgoing("jobs")) == [Rejected] * 2
 
 
 def test_a_refusal_is_only_for_its_exchange_and_key():

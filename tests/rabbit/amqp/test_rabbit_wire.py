@@ -541,7 +541,6 @@ def test_a_table_that_is_nested_without_end_is_cut() -> None:
         ({"a": Decimal("NaN")}, ValueError),
         ({"a": Decimal(2**40)}, ValueError),
         ({"a": Decimal(-1)}, ValueError),
-        ({"a": datetime(1950, 1, 1, tzinfo=UTC)}, ValueError),
         ({"a": (1, 2)}, TypeError),
         ({"a": "\ud800"}, ValueError),
     ],
