@@ -8,7 +8,7 @@ WORKERS ?= 5
 # Tests start hundreds of interpreters, and each would compile all sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo quick test soak lint bench docs clean
+.PHONY: demo quick test newest lowest soak lint bench docs clean
 
 .venv/.%: pyproject.toml scripts/setup
 	scripts/setup $*
@@ -41,11 +41,27 @@ quick: .venv/.test
 test: .venv/.test
 	$(PY) -m pytest -n $(WORKERS) --dist loadgroup $(ARGS)
 
+# The second environments have no tools for the site.
+NO_SITE := --deselect tests/unit/test_rendered_docs.py::test_the_site_builds_and_loads_nothing_from_elsewhere
+
+# The quick tests and those of SQLite on the newest Python that can be installed, or on NEWEST_PYTHON.
+newest:
+	scripts/other-venv newest
+	.cache/newest/bin/python -m pytest -n 3 $(NO_SITE) --quick tests/unit tests/conformance/test_memory.py $(ARGS)
+	.cache/newest/bin/python -m pytest -n 3 tests/sqlite tests/conformance/test_sqlite.py tests/faults/test_sqlite_faults.py $(ARGS)
+	@echo "passed on $$(.cache/newest/bin/python --version)"
+
+# The tests of `make test` on the lowest versions that pyproject.toml allows.
+lowest: .venv/.test
+	scripts/other-venv lowest
+	.cache/lowest/bin/python -m pytest -n $(WORKERS) --dist loadgroup $(NO_SITE) $(ARGS)
+
 # The full fault suites, which resume where they were stopped and write docs/reliability/results.json. Then the tests
-# that are marked `soak`, unless ARGS has --only.
+# that are marked `soak`, and `make lowest`, unless ARGS has --only.
 soak: .venv/.test
 	$(PY) -m tests.faults.soak $(ARGS)
 	$(if $(filter --only%,$(ARGS)),,$(PY) -m pytest -n 2 --dist loadgroup --soak -m soak)
+	$(if $(filter --only%,$(ARGS)),,$(MAKE) lowest ARGS=)
 
 lint: .venv/.test
 	.venv/bin/ruff check .
