@@ -20,6 +20,7 @@ PROMISES: Final = {
     "killer ends": "with attempts=, a message that kills its process becomes a dead letter, and no other does",
     "pause lasts": "the pause of a retry outlasts an orderly stop, and a move to another process",
     "count lasts": "the count of attempts outlasts an orderly stop, and a move to another process",
+    "last error": "a waiting retry keeps its last error, also over a restart",
     "waiting key": "a key that waits for a retry or a limit holds back no other key",
     "any backlog": "other keys pass a key that waits for a retry, however long its backlog is",
     "processes share": "all processes of a group work at the same time",
@@ -134,6 +135,11 @@ EXCEPTIONS: Final = (
         "own tables",
     ),
     Exemption(
+        ("last error",),
+        lambda it: it.can.at_most_once or it.reads("LogSource") or it.lacks("stores_pauses"),
+        "the retry is not stored, so only its process knows the error",
+    ),
+    Exemption(
         ("waiting key", "any backlog"),
         lambda it: it.subscription.ordered_by == "partition" or (it.consumer_group and it.subscription.transactional),
         "a partition is handled in one sequence, so a waiting message holds back all later ones",
@@ -150,6 +156,11 @@ EXCEPTIONS: Final = (
         lambda it: it.one_reader,
         "one process reads at a time and the others stand by, because the server cannot divide the keys; a Wal has "
         "one reader per shard",
+    ),
+    Exemption(
+        ("processes share", "free process"),
+        lambda it: it.broker == "memory" and it.ordered,
+        "there is only one process, so one app of a group works and the others stand by",
     ),
     Exemption(
         ("free process",),

@@ -15,6 +15,7 @@ import msgspec
 import psutil
 import pytest
 
+from streamfw.administration import Retrying
 from streamfw.errors import PublishError
 from streamfw.observe.promises import PROMISES, Facts, exceptions
 from tests.combinations.ledger import MAIN, Item, Ledger
@@ -73,8 +74,13 @@ def assert_refused(app, *words):
 
 def facts_of(plan):
     built = Service(plan, None).app.build()
-    subscriber = built.subscribers[0]
+    subscriber = built.subscribers[-1]
     return Facts(built.brokers["default"].url, subscriber.subscription, subscriber.capabilities)
+
+
+async def _result_of(condition):
+    result = condition()
+    return await result if inspect.isawaitable(result) else result
 
 
 class Process:
@@ -136,7 +142,7 @@ class Cell:
 
     async def stop(self, *members):
         """Drain these members, or all that are alive."""
-        members = members or [one for one in self._members if one.alive() and not self._noted("stopped", one)]
+        members = members or self._running()
         for member in members:
             member.terminate()
         await self.until("the drain has ended", lambda: all(self._noted("stopped", member) for member in members))
@@ -160,6 +166,9 @@ class Cell:
         while any(member.alive() for member in self._members):  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         self.ledger.close()
+
+    def _running(self):
+        return [one for one in self._members if one.alive() and not self._noted("stopped", one)]
 
     def _noted(self, kind, member):
         return any(entry.replica == member.name for entry in self.ledger.of(kind))
@@ -215,25 +224,40 @@ class Cell:
         """Return the numbers that handlers have published, as they arrived."""
         return [entry.count for entry in self.ledger.of("result")]
 
-    def health(self):
-        """Return why members are unhealthy now."""
+    def states(self):
+        """Return whether each running member is healthy, by its state and reason."""
         latest = {entry.replica: entry for entry in self.ledger.of("health")}
-        return [entry.text for entry in latest.values() if not entry.count]
+        return {latest[one.name].text: bool(latest[one.name].count) for one in self._running() if one.name in latest}
+
+    def is_in(self, state, *words, ok=True):
+        """Return whether a member is in this state, with these words in its reason."""
+        texts = [text for text, healthy in self.states().items() if healthy == ok and text.startswith(f"{state}:")]
+        return any(all(word in text for word in words) for text in texts)
+
+    async def stored_errors(self):
+        """Return the last errors of the retries that the broker lists."""
+        if not isinstance(connection := self.client.connection(), Retrying):
+            return []
+        (subscriber,) = Service(plan_of(self.name, self.site), None).app.build().subscribers
+        return [retry.error for retry in await connection.retries(subscriber.subscription)]
 
     # -- waiting
 
     async def until(self, what, condition, tick=0.03, patience=1):
         """Wait for a condition. Only sleeps without a newly handled item use the patience, so load stretches it."""
         idle, progress = 0.0, 0
-        while not (await result if inspect.isawaitable(result := condition()) else result):
+        while not await _result_of(condition):
             assert not self.ledger.of("crashed"), self.ledger.of("crashed")[0].text
-            assert idle < patience * _PATIENCE, f"waiting until {what}; {progress} handled, unhealthy: {self.health()}"
+            assert idle < patience * _PATIENCE, f"waiting until {what}; {progress} handled, states: {self.states()}"
             await asyncio.sleep(tick)
             before, progress = progress, len(self.handled())
             idle = idle + tick if progress == before else 0.0
 
     async def until_handled(self, items, group=MAIN):
         await self.until(f"{len(items)} messages are handled in {group}", lambda: self.has_handled(items, group))
+
+    async def until_state(self, state, *words, ok=True):
+        await self.until(f"a member is {state} with {words}, {ok=}", lambda: self.is_in(state, *words, ok=ok))
 
     async def until_all_work(self):
         """Wait until each member has its share of the keys or partitions, which takes some time after a start."""
@@ -284,10 +308,10 @@ class Cell:
     async def judge_soon(self, promise, what, condition):
         """The condition comes true, unless there is an exception."""
         if self.keeps(promise):
-            await self.until(what, condition)
+            await self.until(what, condition, tick=0.1)
         else:
             await self.stay_quiet()
-            self.judge(promise, condition(), what)
+            self.judge(promise, await _result_of(condition), what)
 
     def refuses(self, feature, **options):
         """Return whether build() must refuse the feature here, and assert that it does."""

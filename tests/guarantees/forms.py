@@ -152,5 +152,5 @@ REFUSED = {
         (r"(sqlite|mysql|redis|shared|postgres_(own|rowlock|advisory)).*", "cannot keep it over all processes"),
         (r"rabbit_(quorum|classic)-none", "cannot keep it over all processes"),
     ],
-    "transactions": [(r"(memory|redis|rabbit|shared|postgres_wal).*", "transaction")],
+    "transactions": [(r"(memory|redis|rabbit|shared|postgres_wal|kafka_retry).*", "transaction")],
 }

@@ -22,6 +22,10 @@ class Failure(Exception):
     pass
 
 
+class Outage(Exception):
+    pass
+
+
 class Hopeless(Exception):
     pass
 
@@ -58,6 +62,7 @@ class Service:
             brokers[BESIDE] = broker_beside(site, lease)
         self.app = App(name=site.name, brokers=brokers, watchdog=None, drain_timeout=plan.drain)
         options = {"backoff": Backoff(first=0.05, max=0.2), **plan.options}
+        options["on_error"] = {Outage: Retry(after=600), Hopeless: DeadLetter}
         if plan.form == "rabbit_classic":  # its queue has the name of its group
             options["dead_letter"] = f"{site.name}.dead"
         if plan.beside == "full":
@@ -145,7 +150,7 @@ class Service:
             case "pause":
                 raise Retry(after=PAUSE)
             case "wait":
-                raise Retry(after=600)
+                raise Outage("the kettle is away")
             case "uncounted":
                 raise Retry(after=0.05, counted=False)
             case "drop":
@@ -154,16 +159,16 @@ class Service:
                 raise DeadLetter("on purpose")
 
     async def run(self, stop):
-        """Run until the event is set, and note each change of the health."""
+        """Run until the event is set, and note each change of the health and of the last subscriber's state."""
         async with self.app.running():
             self._note("started")
             known = None
             while not stop.is_set():
                 health = self.app.health()
-                text = "; ".join(one.detail for one in health.subscribers.values() if not one.ok)
-                if (health.ok, text) != known:
-                    known = health.ok, text
-                    self._note("health", text=text, count=int(health.ok))
+                *_, diagnosis = health.states.values()
+                if (health.ok, diagnosis) != known:
+                    known = health.ok, diagnosis
+                    self._note("health", text=f"{diagnosis.state}: {diagnosis.reason}", count=int(health.ok))
                 await asyncio.sleep(0.1)
 
 

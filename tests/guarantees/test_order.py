@@ -79,6 +79,7 @@ async def test_a_rate_outlasts_a_restart(cell):
     member = await cell.start(**options)
     await cell.publish(*cell.items(8))
     await cell.until("the rate is used up", lambda: len(cell.handled()) >= 3)
+    await cell.until_state("limited")
     await cell.stop(member)
     await cell.start(**options)
     await cell.stay_quiet()

@@ -5,18 +5,18 @@ import asyncio
 import msgspec
 import pytest
 
-from streamfw import Batch, DeadLetter
+from streamfw import Batch
 from streamfw.errors import ReplyTimeout
 from streamfw.message import ERROR, ERROR_TYPE
 from tests.combinations.ledger import Item
 
 from .cell import cells
-from .service import PAUSE, Hopeless
+from .service import PAUSE
 
 
 @cells("mysql_own_rowlock-none")
 async def test_outcomes(cell):
-    await cell.start(attempts=2, on_error={Hopeless: DeadLetter}, workers=2)
+    await cell.start(attempts=2, workers=2)
     acts = ["drop", "reject", "hopeless", "fail pass", "pause pass", "uncounted uncounted fail pass"]
     items = await cell.publish(*(cell.item(f"key{place}", act) for place, act in enumerate(acts)))
     _, rejected, hopeless, *retried = items
@@ -25,6 +25,7 @@ async def test_outcomes(cell):
     await cell.stop()
     await cell.start()  # it would get what was not settled
     await cell.fence()
+    await cell.until_state("idle")
     assert [cell.attempts(item) for item in items] == [[1], [1], [1], [1, 2], [1, 2], [1, 1, 1, 2]]
     first, second = cell.begins(retried[1])
     assert second.time - first.time > 0.99 * PAUSE

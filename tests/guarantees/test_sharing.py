@@ -39,6 +39,7 @@ async def test_a_free_process_gets_what_waits_behind_a_long_job(cell, record_pro
     await cell.until_handled(await cell.publish(*cell.items(200)))
     _, *quick = await cell.publish(long, *cell.items(5, "behind{}"))
     await cell.until("the long job has begun", lambda: cell.begins(long))
+    await cell.until_state("busy")
     if not cell.keeps("free process"):
         cell.launch()  # its start may wait for the long job
     else:
@@ -98,6 +99,7 @@ async def test_back_pressure_uses_no_attempt(cell):
         return any(len(cell.begins(item)) > 2 for item in items)
 
     await cell.until("a result was refused twice", refused_often, tick=0.2)
+    await cell.until_state("held" if cell.ordered else "retrying", "Blocked")
     cell.open_gate()
     numbers = {item.number for item in items}
     await cell.until("all results have arrived", lambda: set(cell.results()) == numbers)

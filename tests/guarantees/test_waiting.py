@@ -9,6 +9,8 @@ from streamfw import Limit
 from .cell import ORDERED, cells
 from .service import BESIDE, PAUSE
 
+LAST_ERROR = "Outage: the kettle is away"
+
 
 async def waiting_key(cell, backlog, **options):
     """Let one key wait for a retry with a backlog behind it. Return that, and 20 later messages of other keys."""
@@ -24,7 +26,7 @@ async def test_a_waiting_key_holds_back_no_other(cell):
     await cell.until_handled(others if cell.ordered else behind + others)
     if cell.ordered:
         assert cell.handled().keys() == set(others)
-    await cell.until("the member is healthy", lambda: not cell.health())
+    await cell.until_state(*(["held", "hot-key"] if cell.ordered else ["retrying"]), "attempt 2", LAST_ERROR)
 
 
 @cells("kafka_plain-key")
@@ -47,7 +49,7 @@ async def test_a_waiting_message_holds_back_its_partition(cell):
 async def test_a_backlog_beyond_held_is_passed_over_or_named(cell):
     _, others = await waiting_key(cell, 1500 if cell.ordered else 200, held=50)
     if not cell.keeps("any backlog"):
-        await cell.until("health names the key", lambda: "hot-key" in "".join(cell.health()))
+        await cell.until_state("held", "hot-key", LAST_ERROR, ok=False)
     await cell.judge_soon("any backlog", "the other keys are handled", lambda: cell.has_handled(others))
 
 
@@ -62,6 +64,7 @@ async def test_keys_that_wait_for_a_limit_hold_back_no_other(cell):
     await cell.until_handled(first)
     waiting = await cell.publish(*cell.items(40))
     await cell.fence()
+    await cell.until_state("limited")
     await cell.start(**options)
     await cell.until_handled(await cell.publish(*cell.items(40, "new{}")))
     assert not cell.handled().keys() & set(waiting), "the rate has not held"
@@ -73,6 +76,7 @@ async def test_a_backlog_behind_a_limit_holds_back_no_other(cell):
     hot = await cell.publish(*cell.items(600, "hot-key"))
     await cell.until_handled(await cell.publish(*cell.items(20)))
     assert len(cell.handled().keys() & set(hot)) <= 1
+    await cell.until_state("limited")
 
 
 async def replace(cell, member, how, **options):
@@ -104,6 +108,20 @@ async def test_a_pause_outlasts_its_process(cell, how):
     assert cell.attempts(item) == [1]
     assert not await cell.letters()
     assert not (cell.ordered and cell.has_handled(behind)), "a later message of the key has overtaken"
+
+
+@cells("redis-none")
+async def test_a_waiting_retry_keeps_its_last_error(cell):
+    member = await cell.start(attempts=3)
+    await cell.publish(cell.item("key", "wait hold"))  # where it comes again at once, it has no new error
+    state = "held" if cell.ordered else "retrying"
+    await cell.until_state(state, LAST_ERROR)
+    await replace(cell, member, "restart", attempts=3)
+
+    async def is_known():
+        return cell.is_in(state, LAST_ERROR) or any(LAST_ERROR in error for error in await cell.stored_errors())
+
+    await cell.judge_soon("last error", "the broker or the new process has the error", is_known)
 
 
 @cells("kafka_retry-none mysql_own_lease-key")
