@@ -8,22 +8,23 @@ Records about a subscriber have these fields, for filters and counts:
     group                       the group that shares them
     message_id, attempt, key    in records about one message
     error_type                  in records about an error
+    error_place, error_count    in records about a failed message: the line, and the failures of this type there
 """
 
 from __future__ import annotations
 
 import json
 import logging
-import re
 import sys
 import time
 from datetime import UTC, datetime
+from traceback import format_exception
 from typing import TYPE_CHECKING, Any, Final, TextIO, cast
 
-from streamfw.errors import StreamError, redact
+from streamfw.failures import place_of, summary_of, traceback_of, without_passwords
 from streamfw.message import Message, MessageBatch
 from streamfw.outcome import DeadLetter, Drop, Outcome, Retry
-from streamfw.util.printable import error_text, one_line, printable
+from streamfw.util.printable import one_line, printable
 
 if TYPE_CHECKING:
     from streamfw.broker import Subscription
@@ -41,6 +42,9 @@ __all__ = [
 
 logger = logging.getLogger("streamfw")
 MOST_TEXT: Final = 1024  # longest text of an error
+_MOST_TRACEBACK: Final = 16_000  # characters
+_KINDS: Final = 100  # kinds of failure that a subscriber remembers
+_REMEMBERED: Final = 3600.0  # seconds; older tracebacks may be rotated away
 _TOLD: Final = "_streamfw_told"  # set on an error whose traceback was logged
 
 
@@ -61,16 +65,18 @@ class SubscriberLog:
         self._where, self._attempts = where, subscription.attempts
         self._dead_letter = subscription.dead_letter
         self._facts = {"subscriber": where, "source": subscription.name, "group": subscription.group}
+        self._kinds: dict[tuple[str, str], int] = {}
+        self._forget_at = 0.0
 
     def __call__(
         self, level: int, text: str, *args: object, message: Message | None = None, error: BaseException | None = None
     ) -> None:
         """Log `text` with %-style `args`. `message` and `error` add their fields."""
-        self._write(level, text, args, message, error, trace=False)
+        self._write(level, text, args, message, error)
 
     def failed(self, message: Message, error: BaseException | None, outcome: Outcome, expected: bool) -> None:
         """Log that `message` failed with `error`, or that its handler asked for `outcome` (None). `expected`: a rule of
-        ``on_error=`` decided, so no traceback is needed. A retry has one only at level debug."""
+        ``on_error=`` decided, so no traceback is needed. Otherwise the first failure of each kind has one."""
         identity = one_line(message.message_id)
         args: tuple[object, ...]
         if isinstance(outcome, DeadLetter):
@@ -80,14 +86,34 @@ class SubscriberLog:
             return  # the handler asked for a retry or drop, so it is no news
         elif isinstance(outcome, Retry):
             level, text = logging.WARNING, "message %s failed (attempt %s), and is tried again in %.3g s: %s"
-            args = (identity, self._attempt(message), outcome.after or 0.0, _brief(error))
-            expected = expected or not logger.isEnabledFor(logging.DEBUG)
+            args = (identity, self._attempt(message), outcome.after or 0.0, summary_of(error, MOST_TEXT))
         elif isinstance(outcome, Drop):
             level, text = logging.ERROR, "message %s failed (attempt %s), and is discarded: %s"
-            args = (identity, self._attempt(message), _brief(error))
+            args = (identity, self._attempt(message), summary_of(error, MOST_TEXT))
         else:
             return  # on_error= acknowledges it
-        self._write(level, text, args, message, error, trace=not expected)
+        if error is None or expected or not logger.isEnabledFor(level):
+            self._write(level, text, args, message, error)
+            return
+        place = place_of(error)
+        count = self._count(type(error).__qualname__, place)
+        if place:
+            text, args = f"{text} (at %s)", (*args, f"{place}, {count} times" if count > 1 else place)
+        wanted = count == 1 or (logger.isEnabledFor(logging.DEBUG) and _TOLD not in vars(error))
+        shown = None
+        if wanted and place:
+            vars(error)[_TOLD] = True  # the messages of a batch share one error
+            shown = _bounded(error)
+        self._write(level, text, args, message, error, shown, error_place=place, error_count=count)
+
+    def _count(self, error_type: str, place: str) -> int:
+        """Count a failure, and return the number of its kind. 0: there are too many kinds to count this one."""
+        if (now := time.monotonic()) >= self._forget_at:
+            self._kinds, self._forget_at = {}, now + _REMEMBERED
+        kind = error_type, place
+        if kind in self._kinds or len(self._kinds) < _KINDS:
+            self._kinds[kind] = self._kinds.get(kind, 0) + 1
+        return self._kinds.get(kind, 0)
 
     def each(self, call: Call) -> Call:
         """Return `call` with a record at level debug for each message that it handled. If that level is not enabled
@@ -115,67 +141,28 @@ class SubscriberLog:
         args: tuple[object, ...],
         message: Message | None,
         error: BaseException | None,
-        trace: bool,
+        shown: BaseException | None = None,
+        **more: object,
     ) -> None:
         if not logger.isEnabledFor(level):
             return
         facts: dict[str, object] = {**about(message), **self._facts} if message is not None else dict(self._facts)
         if error is not None:
             facts["error_type"] = type(error).__qualname__
-        shown = error if trace and error is not None and _has_news(error) else None
-        shown = None if shown is None else _bounded(shown)
-        logger.log(level, f"%s: {text}", self._where, *args, extra=facts, exc_info=shown, stacklevel=3)
+        logger.log(level, f"%s: {text}", self._where, *args, extra=facts | more, exc_info=shown, stacklevel=3)
 
     def _attempt(self, message: Message) -> str:
         return str(message.attempt) if self._attempts is None else f"{message.attempt} of {self._attempts}"
 
 
-def _has_news(error: BaseException) -> bool:
-    """Return whether to log the traceback of `error`: not for our own errors, and only once per batch."""
-    if isinstance(error, StreamError) or error.__traceback__ is None or hasattr(error, _TOLD):
-        return False
-    setattr(error, _TOLD, True)
-    return True
-
-
 def _bounded(error: BaseException) -> BaseException:
-    """Return `error`, or if its text is very long, an error with the beginning of it and the same traceback. Logs
-    repeat the text below the traceback."""
-    try:
-        text = str(error)
-    except Exception:  # a __str__ may fail
+    """Return `error`, or a stand-in with a shortened traceback if its texts, causes or frames are very long."""
+    if sum(map(len, format_exception(error))) <= _MOST_TRACEBACK:
         return error
-    if len(text) <= 10 * MOST_TEXT:
-        return error
-    shortened = f"{type(error).__name__}: {text[:MOST_TEXT]} .. ({len(text)} characters)"
-    return RuntimeError(shortened).with_traceback(error.__traceback__)
-
-
-def _brief(error: BaseException) -> str:
-    try:
-        text = error_text(error)
-    except Exception:  # a __str__ may fail
-        text = "(its text cannot be had)"
-    return f"{type(error).__name__}: {text}"[:MOST_TEXT]
+    return RuntimeError(f"the traceback is too long, and was shortened:\n{traceback_of(error)}")
 
 
 # -- formatting
-
-# Without punctuation at the end, which belongs to the sentence around it.
-_URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://[^\s'\"<>]*[^\s'\"<>),.:;]")
-_SECRET = re.compile(
-    r"(?i)\b(pass(?:word|wd|phrase)?|pwd|secret|token|api_?key)(\s*=\s*)('[^']*'|\"[^\"]*\"|[^\s,;&)}\]]+)"
-)
-
-
-def without_passwords(text: str) -> str:
-    """Return `text` without passwords in URLs and without values after ``password=``.
-
-    A last resort for records of other libraries. streamfw's own records contain no passwords.
-    """
-    if "://" in text:
-        text = _URL.sub(lambda url: redact(url[0]) if "@" in url[0] else url[0], text)
-    return _SECRET.sub(r"\1\2***", text)
 
 
 class TextFormatter(logging.Formatter):

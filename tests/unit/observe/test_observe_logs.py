@@ -85,17 +85,21 @@ async def test_a_failure_says_who_what_and_when(caplog: pytest.LogCaptureFixture
     where = ship.__qualname__ + "('orders')"
     for record in (again, dead):
         assert facts(record, *about) == (where, "orders", "g", "id-orders", "tea", "ValueError")
-    assert again.exc_info is None, "the traceback is shown when the message is given up"
-    assert dead.exc_info
-    assert isinstance(dead.exc_info[1], ValueError)
-    assert dead.exc_info[2] is not None
+    assert again.exc_info
+    assert isinstance(again.exc_info[1], ValueError)
+    assert again.exc_info[2] is not None
+    assert dead.exc_info is None, "the first failure of this kind had the traceback"
+    place = f"tests/unit/observe/test_observe_logs.py:{ship.__code__.co_firstlineno + 3} in ship"
+    assert [facts(one, "error_place", "error_count") for one in (again, dead)] == [(place, 1), (place, 2)]
     assert (again.levelname, again.attempt, dead.levelname, dead.attempt) == ("WARNING", 1, "ERROR", 2)  # type: ignore[attr-defined]
     assert again.getMessage() == (
         f"{where}: message id-orders failed (attempt 1 of 2), and is tried again in 0.001 s: ValueError: no such item 1"
+        f" (at {place})"
     )
     assert (
         dead.getMessage()
         == f"{where}: message id-orders goes to orders.dead (attempt 2 of 2): ValueError: no such item 2"
+        f" (at {place}, 2 times)"
     )
 
 
@@ -193,7 +197,7 @@ async def test_a_discarded_message_is_an_error(caplog: pytest.LogCaptureFixture)
     await ran(App(ship), "orders", until=lambda: any(hasattr(one, "error_type") for one in caplog.records))
     (record,) = [record for record in caplog.records if hasattr(record, "error_type")]
     assert record.levelname == "ERROR"
-    assert record.getMessage().endswith("message id-orders failed (attempt 1 of 1), and is discarded: ValueError: no")
+    assert "message id-orders failed (attempt 1 of 1), and is discarded: ValueError: no (at " in record.getMessage()
 
 
 class Unspeakable(Exception):
@@ -304,6 +308,9 @@ def test_no_password_in_any_record(formatter: logging.Formatter) -> None:
         ("see https://example.com:80/a?b=c", "see https://example.com:80/a?b=c"),
         ("host=h password=hidden user=u", "host=h password=*** user=u"),
         ('Password = "hid den", x', "Password = ***, x"),
+        ("PGPASSWORD=hidden db_password='hidden'", "PGPASSWORD=*** db_password=***"),
+        ("{'user': 'u', 'password': 'hid den'}", "{'user': 'u', 'password': ***}"),
+        ("if token == other", "if token == other"),
         ("the password is wrong", "the password is wrong"),
     ],
 )
