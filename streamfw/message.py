@@ -21,6 +21,7 @@ __all__ = [
     "CORRELATION_ID",
     "DEAD_LETTER_HEADERS",
     "ERROR",
+    "ERROR_PLACE",
     "ERROR_TYPE",
     "LAST_ERROR",
     "LEFT_OUT",
@@ -32,6 +33,7 @@ __all__ = [
     "ORIGIN_PARTITION",
     "REPLY_TO",
     "TOMBSTONE",
+    "TRACEBACK",
     "HeaderValues",
     "Headers",
     "IfWaiting",
@@ -56,6 +58,8 @@ REPLY_TO: Final = "reply-to"
 # The additional headers of a dead letter.
 ERROR: Final = "streamfw-error"
 ERROR_TYPE: Final = "streamfw-error-type"
+ERROR_PLACE: Final = "streamfw-error-place"
+TRACEBACK: Final = "streamfw-traceback"
 ORIGIN: Final = "streamfw-origin"
 ORIGIN_GROUP: Final = "streamfw-origin-group"
 ORIGIN_ATTEMPT: Final = "streamfw-origin-attempt"
@@ -165,7 +169,7 @@ NO_HEADERS: Final = Headers()
 ORIGIN_PARTITION: Final = "streamfw-origin-partition"
 ORIGIN_OFFSET: Final = "streamfw-origin-offset"
 DEAD_LETTER_HEADERS: Final = frozenset(
-    {ERROR, ERROR_TYPE, ORIGIN, ORIGIN_GROUP, ORIGIN_ATTEMPT, ORIGIN_PARTITION, ORIGIN_OFFSET}
+    {ERROR, ERROR_TYPE, ERROR_PLACE, TRACEBACK, ORIGIN, ORIGIN_GROUP, ORIGIN_ATTEMPT, ORIGIN_PARTITION, ORIGIN_OFFSET}
 )
 
 
@@ -198,11 +202,12 @@ def dead_letter_headers(
     group: str,
     attempt: int,
     place: Mapping[str, str] | None = None,
+    details: Mapping[str, str] | None = None,
 ) -> Headers:
     """Return the headers of a dead letter: the original's, the error, and the origin. `place`: more details of the
-    origin."""
+    origin. `details`: those of `DeadLetter`."""
     told = {ERROR: reason, ERROR_TYPE: error_type, ORIGIN: origin, ORIGIN_GROUP: group, ORIGIN_ATTEMPT: str(attempt)}
-    told |= place or {}
+    told |= {**(place or {}), **(details or {})}
     # An error's text may contain invalid text, such as a surrogate from a file name. That must not fail here.
     return original_headers(original).merged({name: value.encode("utf-8", "replace") for name, value in told.items()})
 
@@ -354,15 +359,17 @@ _LONGEST: Final = 1000  # bytes of `LEFT_OUT`, and of a key that always stays
 
 def lightened(message: Outgoing, over: int) -> Outgoing | None:
     """Return `message` without its largest headers, at least `over` bytes lighter if possible. A key of more than a
-    thousand bytes is removed last. The headers of a dead letter stay, and `LEFT_OUT` names the removed ones. None:
-    nothing can be removed."""
+    thousand bytes is removed last. A dead letter first loses its traceback and place, and keeps its error and origin.
+    `LEFT_OUT` names the removed headers. None: nothing can be removed."""
     pairs = message.headers.pairs
     told = message.headers.raw(LEFT_OUT) or b""
     names = [told[:_LONGEST].decode("utf-8", "replace")] if told else []
     may_go = [at for at, (name, _) in enumerate(pairs) if name not in DEAD_LETTER_HEADERS and name != LEFT_OUT]
+    may_go.sort(key=lambda at: _size(*pairs[at]), reverse=True)
+    details = [at for detail in (TRACEBACK, ERROR_PLACE) for at, (name, _) in enumerate(pairs) if name == detail]
     gone: set[int] = set()
     freed = len(told)
-    for at in sorted(may_go, key=lambda at: _size(*pairs[at]), reverse=True):
+    for at in (*details, *may_go):
         gone.add(at)
         names.append(pairs[at][0])
         freed += _size(*pairs[at])

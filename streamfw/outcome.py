@@ -24,7 +24,8 @@ from .errors import (
     StreamError,
     Unavailable,
 )
-from .message import Message
+from .failures import place_of, summary_of, traceback_of
+from .message import ERROR_PLACE, TRACEBACK, Message
 from .util.printable import error_text, one_line
 
 __all__ = [
@@ -86,8 +87,11 @@ class Drop(Outcome):
 class DeadLetter(Outcome):
     """Put the message aside for a person or a program, by default at ``<name>.dead``.
 
-    The first 1,024 bytes of `reason` are stored in a header.
+    The first 1,024 bytes of `reason` are stored in a header. `details` are further headers, which the runtime sets: the
+    place and the traceback of the error.
     """
+
+    details: Mapping[str, str] = {}
 
     def __init__(self, reason: str = "") -> None:
         super().__init__(reason)
@@ -193,9 +197,10 @@ class Policy:
     - `on_error`: the first matching rule decides.
     - `told`: called for each outcome other than `Ack`, with the message, the error (None if the handler asked for the
       outcome), the outcome, and whether a rule decided.
+    - `tracebacks`: whether dead letters keep the traceback of their error.
     """
 
-    __slots__ = ("_backoff", "_dead_letter", "_held_up", "_rules", "_told", "attempts")
+    __slots__ = ("_backoff", "_dead_letter", "_held_up", "_rules", "_told", "_tracebacks", "attempts")
 
     def __init__(
         self,
@@ -204,9 +209,10 @@ class Policy:
         on_error: Mapping[type[BaseException], ErrorRule] | None = None,
         dead_letter: bool = True,
         told: Callable[[Message, BaseException | None, Outcome, bool], None] | None = None,
+        tracebacks: bool = True,
     ) -> None:
         self.attempts = attempts
-        self._told = told
+        self._told, self._tracebacks = told, tracebacks
         self._backoff = backoff or Backoff()
         self._rules = tuple((on_error or {}).items())
         self._dead_letter = dead_letter
@@ -279,7 +285,15 @@ class Policy:
             outcome = dead_letter(error) if error else DeadLetter(f"attempt {message.attempt} asked for another")
         if isinstance(outcome, DeadLetter) and not self._dead_letter:
             return Drop()
-        return outcome
+        return self._with_details(outcome, error) if isinstance(outcome, DeadLetter) and error is not None else outcome
+
+    def _with_details(self, outcome: DeadLetter, error: BaseException) -> DeadLetter:
+        if not (place := place_of(error)):
+            return outcome
+        details = {ERROR_PLACE: place, TRACEBACK: traceback_of(error)} if self._tracebacks else {ERROR_PLACE: place}
+        copy = type(outcome).__new__(type(outcome), *outcome.args)  # a rule may give all messages the same one
+        vars(copy).update(vars(outcome), details=details)
+        return copy
 
 
 def _is_broker_trouble(error: BaseException) -> bool:
@@ -290,13 +304,8 @@ def _is_broker_trouble(error: BaseException) -> bool:
 
 
 def dead_letter(error: BaseException) -> DeadLetter:
-    """Return a dead letter for `error` with its type and at most 1 kB of its message. The traceback is left out,
-    because it may contain data."""
-    try:
-        text = error_text(error)
-    except Exception:  # a __str__ may fail
-        text = "(its text cannot be had)"
-    outcome = DeadLetter(f"{type(error).__name__}: {text}")
+    """Return a dead letter for `error` with its type and at most 1 kB of its message, without passwords."""
+    outcome = DeadLetter(summary_of(error))
     outcome.error_type = type(error).__qualname__
     return outcome
 

@@ -426,7 +426,8 @@ class Builder:
     ) -> BuiltSubscriber:
         log = SubscriberLog(d.where, subscription)
         told = telling(log.failed, self._middleware_of(d))
-        policy = Policy(d.attempts, d.backoff, d.on_error, subscription.dead_letter is not None, told)
+        tracebacks = self._settings.dead_letter_tracebacks
+        policy = Policy(d.attempts, d.backoff, d.on_error, subscription.dead_letter is not None, told, tracebacks)
         run_elsewhere(self._offload, d, d.codec or self._codec, compiled, self._transactions.orm_of(d) is not None)
         call: Call = compiled.call
         if d.publishes is not None:

@@ -90,6 +90,7 @@ def dead_letter_of(delivery: Delivery, outcome: DeadLetter, target: str, group: 
         group,
         delivery.attempt,
         delivery.origin_headers(),
+        outcome.details,
     )
     return Outgoing(
         name=target,

@@ -10,14 +10,16 @@ import typer
 
 from streamfw.administration import Administration
 from streamfw.broker import Connection, DeadLetters
-from streamfw.message import ORIGIN_ATTEMPT, Message
+from streamfw.message import ERROR_PLACE, ORIGIN_ATTEMPT, Message
 from streamfw.observe.depths import Depth
+from streamfw.observe.error_groups import by_error
 from streamfw.observe.messages import (
     OF_LETTERS,
     all_of,
     error_of,
     group_of,
     is_dead_letter,
+    matching,
     origin_of,
     text_of,
     time_of,
@@ -120,15 +122,23 @@ def list_letters(
     app: AppOption = None,
     group: Group = None,
     limit: Limit = 100,
+    skip: Annotated[int, typer.Option(min=0, help="How many to leave out first, for the next page.")] = 0,
+    search: Annotated[str, typer.Option(metavar="TEXT", help="Only those with this in id, key, header or body.")] = "",
     json: AsJson = False,
 ) -> None:
     """List the oldest dead letters: id, time, origin, attempt and error."""
-    letters = _Where(name, broker, app, group).do(lambda found: found.list(limit + 1))
+    end = skip + limit + 1
+
+    async def page(found: DeadLetters) -> Sequence[Message]:
+        read = all_of(found, lambda some: len(matching(some, search)) >= end) if search else found.list(end)
+        return matching(await read, search)[skip:end]
+
+    letters = _Where(name, broker, app, group).do(page)
     if json:
         say_json(as_records(letters[:limit]))
         return
     if not letters:
-        say(_nothing(name, group))
+        say("No dead letter matches --search and --skip." if search or skip else _nothing(name, group))
         return
     shown = table("id", "time (UTC)", "origin", "attempt", "error", right=("attempt",))
     for letter in letters[:limit]:
@@ -141,13 +151,33 @@ def list_letters(
         )
     console().print(shown)
     if len(letters) > limit:
-        say(f"There are more than these {limit}: --limit.")
+        say(f"There are more than these {limit}: --limit, or --skip {skip + limit}.")
     if alive := sum(_is_alive(letter) for letter in letters):
         say(f"{alive} of these {len(letters)} are no dead letters{_meant(name)}", "yellow")
 
 
 def _nothing(name: str, group: str | None) -> str:
     return f"{name} is empty." if group is None else f"{name} has no dead letters of group {group}."
+
+
+@commands.command("errors")
+@reporting
+def errors(
+    name: Name, broker: BrokerUrl = None, app: AppOption = None, group: Group = None, json: AsJson = False
+) -> None:
+    """Count the oldest 10,000 dead letters by the type and the place of their error."""
+    letters = _Where(name, broker, app, group).do(lambda found: found.list(_LOOKED_AT))
+    columns = ("letters", "error", "place", "origin", "oldest")
+    rows = [
+        (len(one.letters), one.error, one.place, one.origin, one.letters[0].message_id) for one in by_error(letters)
+    ]
+    if needs_table([dict(zip(columns, row, strict=True)) for row in rows], json, _nothing(name, group)):
+        shown = table(*columns, right=("letters",))
+        for count, error, *facts in rows:
+            shown.add_row(number(count), cell(error.replace("\n", "; ")), *map(cell, facts))
+        console().print(shown)
+        if len(letters) == _LOOKED_AT:
+            say(f"These are the oldest {_LOOKED_AT:,} letters.")
 
 
 @commands.command("show")
@@ -161,7 +191,7 @@ def show(
     limit: Annotated[int | None, typer.Option(min=1, help="How many (default: 1, or all of --id).")] = None,
     json: AsJson = False,
 ) -> None:
-    """Show complete dead letters with headers and body: the oldest, or those of --id."""
+    """Show complete dead letters with headers, body and traceback: the oldest, or those of --id."""
     where = _Where(name, broker, app, group)
     letters = where.do(lambda found: _by_id(found, ids) if ids else found.list(limit or 1))
     if json:
@@ -182,7 +212,8 @@ async def _by_id(found: DeadLetters, ids: Sequence[str]) -> Sequence[Message]:
 
 def _show(letter: Message) -> None:
     facts = [("time", time_of(letter)), ("origin", origin_of(letter)), ("attempt", text_of(letter, ORIGIN_ATTEMPT))]
-    show_message(letter, [*facts, ("error", error_of(letter))], hidden=OF_LETTERS)
+    place = [("place", text_of(letter, ERROR_PLACE))] if ERROR_PLACE in letter.headers else []
+    show_message(letter, [*facts, ("error", error_of(letter)), *place], hidden=OF_LETTERS)
 
 
 # -- acting

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from typing import Any
 
-from streamfw.message import ERROR, ERROR_TYPE, ORIGIN, ORIGIN_ATTEMPT, ORIGIN_GROUP, Message
+from streamfw.message import ERROR, ERROR_PLACE, ERROR_TYPE, ORIGIN, ORIGIN_ATTEMPT, ORIGIN_GROUP, TRACEBACK, Message
 from streamfw.observe.messages import OF_LETTERS, body_of, error_of, fields_of, origin_of, text_of, time_of
-from streamfw.util.printable import one_line
+from streamfw.util.printable import one_line, printable
 
 from .output import cell, console, say, table
 
@@ -38,6 +38,9 @@ def _record(message: Message) -> dict[str, Any]:
             "group": text_of(message, ORIGIN_GROUP),
             "attempt": text_of(message, ORIGIN_ATTEMPT),
         }
+    for name, header in (("place", ERROR_PLACE), ("traceback", TRACEBACK)):
+        if header in message.headers:
+            record[name] = text_of(message, header)
     return record
 
 
@@ -62,11 +65,13 @@ def _iso(message: Message) -> str | None:
 
 
 def show_message(message: Message, facts: Sequence[tuple[str, str]], hidden: Sequence[str] = ()) -> None:
-    """Print a message: its id, these facts, its key, its headers without the `hidden` ones, and its body."""
+    """Print a message: its id, these facts, its key, its headers without the `hidden` ones, its body and traceback."""
     say(one_line(message.message_id), "bold")
     shown = table("", "")
     shown.show_header = False
-    for name, fact in (*facts, *fields_of(message, hidden)):
+    for name, fact in (*facts, *fields_of(message, (*hidden, TRACEBACK))):
         shown.add_row(cell(name), cell(fact))
     console().print(shown)
     print(body_of(message), end="\n\n")
+    if traceback := text_of(message, TRACEBACK):
+        print(printable(traceback), end="\n\n")

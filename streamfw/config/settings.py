@@ -54,6 +54,7 @@ class Settings(msgspec.Struct, kw_only=True):
     - `sqs_credentials`: the keys that ``streamfw sqs serve`` accepts, as ``ID:SECRET,ID2:SECRET2``; None: any.
     - `log`: format of the log if logging is not configured: ``text``, or ``json`` with one object per line.
     - `log_level`: the lowest level to log.
+    - `dead_letter_tracebacks`: whether a dead letter keeps the traceback of its error.
     - `brokers`: each broker's name, with its URL and options.
     - `subscribers`: each handler's name, with its overrides.
     """
@@ -72,6 +73,7 @@ class Settings(msgspec.Struct, kw_only=True):
     log: Literal["text", "json"] = "text"
     log_level: Literal["debug", "info", "warning", "error"] = "info"
     sqs_credentials: str | None = None
+    dead_letter_tracebacks: bool = True
     brokers: dict[str, dict[str, Any]] = {}
     subscribers: dict[str, SubscriberSettings] = {}
 

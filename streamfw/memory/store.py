@@ -448,7 +448,13 @@ class Store:
         The limits do not apply. Its room is already taken, and settling must not wait.
         """
         headers = dead_letter_headers(
-            stored.headers, outcome.reason, outcome.error_type, stored.name, queue.group, attempt
+            stored.headers,
+            outcome.reason,
+            outcome.error_type,
+            stored.name,
+            queue.group,
+            attempt,
+            details=outcome.details,
         )
         letter = Outgoing(
             name=name, body=stored.body, message_id=stored.message_id, key=stored.key, headers=headers,

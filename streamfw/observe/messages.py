@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 
 import msgspec
 
 from streamfw.administration import DeadLetters
-from streamfw.message import ERROR, ERROR_TYPE, ORIGIN, ORIGIN_ATTEMPT, ORIGIN_GROUP, Message
+from streamfw.message import ERROR, ERROR_PLACE, ERROR_TYPE, ORIGIN, ORIGIN_ATTEMPT, ORIGIN_GROUP, TRACEBACK, Message
 from streamfw.util.printable import printable
 
 __all__ = [
@@ -19,12 +20,13 @@ __all__ = [
     "fields_of",
     "group_of",
     "is_dead_letter",
+    "matching",
     "origin_of",
     "text_of",
     "time_of",
 ]
 
-OF_LETTERS = (ERROR, ERROR_TYPE, ORIGIN, ORIGIN_GROUP, ORIGIN_ATTEMPT)
+OF_LETTERS = (ERROR, ERROR_TYPE, ERROR_PLACE, TRACEBACK, ORIGIN, ORIGIN_GROUP, ORIGIN_ATTEMPT)
 
 
 async def all_of(
@@ -39,6 +41,22 @@ async def all_of(
         if len(letters) < limit or limit == most or enough(letters):
             return letters
         limit *= 10
+
+
+def matching(messages: Sequence[Message], text: str) -> Sequence[Message]:
+    """Return the messages that have `text` in their id, key, header values or body, in upper or lower case."""
+    if not text:
+        return messages
+    wanted = text.casefold()
+    escaped = json.dumps(text)[1:-1].casefold()  # as a body in JSON may have it
+
+    def matches(message: Message) -> bool:
+        body = message.body if isinstance(message.body, bytes) else repr(message.body).encode(errors="replace")
+        values = (body, *(value or b"" for _, value in message.headers.pairs))
+        texts = (message.message_id, message.key or "", *(value.decode(errors="replace") for value in values))
+        return any(wanted in one or escaped in one for one in map(str.casefold, texts))
+
+    return [message for message in messages if matches(message)]
 
 
 def fields_of(message: Message, hidden: Sequence[str] = ()) -> list[tuple[str, str]]:

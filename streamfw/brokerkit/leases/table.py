@@ -49,8 +49,10 @@ def letter_headers(row: LeasedDelivery, outcome: Outcome, group: str) -> Headers
         original = row.headers
     except ArgumentError:
         original = Headers([(RAW_HEADERS, row.raw_headers)])
-    reason = outcome.reason if isinstance(outcome, DeadLetter) else ""
-    return dead_letter_headers(original, reason, getattr(outcome, "error_type", ""), row.name, group, row.attempt)
+    if not isinstance(outcome, DeadLetter):
+        return dead_letter_headers(original, "", "", row.name, group, row.attempt)
+    told = outcome.reason, outcome.error_type, row.name, group, row.attempt
+    return dead_letter_headers(original, *told, details=outcome.details)
 
 
 class Table(LeaseTable[Row], Protocol):

@@ -12,6 +12,7 @@ from streamfw.declaration import subscriber
 from streamfw.errors import TooLarge
 from streamfw.message import (
     ERROR,
+    ERROR_PLACE,
     ERROR_TYPE,
     LEFT_OUT,
     ORIGIN,
@@ -19,6 +20,7 @@ from streamfw.message import (
     ORIGIN_GROUP,
     ORIGIN_OFFSET,
     ORIGIN_PARTITION,
+    TRACEBACK,
     Headers,
     Message,
 )
@@ -30,6 +32,7 @@ from ._app_kit import AT_ONCE, AppKit
 from ._kit import errors_of, outgoing
 
 WHERE = (ORIGIN_PARTITION, ORIGIN_OFFSET, ONLY_FOR, ROW, ROW_OF)  # only logs and a service's tables have them
+DETAILS = (ERROR_PLACE, TRACEBACK)  # a broker that makes its own letters may leave out `DeadLetter.details`
 
 
 class AppFailureConformance(AppKit):
@@ -64,7 +67,7 @@ class AppFailureConformance(AppKit):
         assert attempts == [1, 2, 3]
         (letter,) = letters
         assert (letter.body, letter.key, letter.message_id, letter.attempt) == (b'{"id":1}', "k", published, 1)
-        told = {header: value for header, value in letter.headers.pairs if header not in WHERE}
+        told = {header: value for header, value in letter.headers.pairs if header not in WHERE + DETAILS}
         assert told == {
             "tenant": b"acme",
             "raw": b"\xff",

@@ -14,12 +14,14 @@ from streamfw import Ack, App, Backoff, Batch, DeadLetter, Drop, Message, Retry,
 from streamfw.errors import BrokerUnavailable
 from streamfw.message import (
     ERROR,
+    ERROR_PLACE,
     ERROR_TYPE,
     ORIGIN,
     ORIGIN_ATTEMPT,
     ORIGIN_GROUP,
     ORIGIN_OFFSET,
     ORIGIN_PARTITION,
+    TRACEBACK,
 )
 from streamfw_kafka import Topic
 from streamfw_kafka.consume.retry_topic import ATTEMPT, NOT_BEFORE, PUBLISHED, Waiting
@@ -173,7 +175,10 @@ async def test_its_attempts_end_in_the_dead_letter_of_the_original(kafka: Kafka)
     assert seen.attempts == [1, 2, 3, 4]
     ((record),) = await read(kafka, f"{name}.dead")
     assert record.value == b"it"
-    assert dict(record.headers) == {
+    headers = dict(record.headers)
+    assert headers.pop(ERROR_PLACE).endswith(b" in handle")
+    assert headers.pop(TRACEBACK).endswith(b"LookupError: never")
+    assert headers == {
         MESSAGE_ID: f"{name}-1-3".encode(),
         "tenant": b"one",
         ERROR: b"LookupError: never",

@@ -12,7 +12,7 @@ from uuid import UUID
 
 import pytest
 
-from streamfw.message import ERROR, ORIGIN, ORIGIN_ATTEMPT, ORIGIN_GROUP, Headers, Outgoing
+from streamfw.message import ERROR, ERROR_PLACE, ORIGIN, ORIGIN_ATTEMPT, ORIGIN_GROUP, TRACEBACK, Headers, Outgoing
 from tests.unit.kept_broker import KeptBroker, Run, kept, kept_url, put, runner
 
 _numbers = itertools.count()
@@ -356,3 +356,21 @@ def test_purge_leaves_what_is_no_dead_letter(run, url):
     assert code == 0 and "150 discarded" in out and "--force" in out
     assert [one.message_id for name in ("orders", "orders.dead") for one in kept(url, name)] == ["alive", "alive"]
     assert run("dlq", "purge", "orders.dead", "--broker", url, "--all", "--yes", "--force") == (0, "1 discarded.\n", "")
+
+
+def test_letters_are_grouped_searched_and_shown_with_their_traceback(run: Run, url: str) -> None:
+    details = {ERROR_PLACE: "shop.py:7 in ship", TRACEBACK: "Traceback:\n  stock[item]\x1b"}
+    put(url, *(letter(number, **details, **{ERROR: f"KeyError: '{item}'"}) for number, item in enumerate("abc")))
+    put(url, letter(3, json.dumps({"item": "Grüntee"}).encode()))
+
+    def records(*command: str) -> Any:
+        return json.loads(run("dlq", *command, "orders.dead", "--broker", url, "--json")[1])
+
+    ids = [one["id"] for one in records("list")]
+    assert [(one["letters"], one["place"]) for one in records("errors")] == [(3, "shop.py:7 in ship"), (1, "")]
+    assert "shop.py:7" in run("dlq", "errors", "orders.dead", "--broker", url)[1]
+    assert [one["id"] for one in records("list", "--search", "grüntee")] == ids[3:]
+    assert [one["id"] for one in records("list", "--search", "keyerror", "--skip", "1", "--limit", "1")] == ids[1:2]
+    assert records("show")[0]["traceback"] == details[TRACEBACK]
+    out = run("dlq", "show", "orders.dead", "--broker", url)[1]
+    assert "shop.py:7 in ship" in out and "Traceback:\n  stock[item]\\x1b\n" in out
