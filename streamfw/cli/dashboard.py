@@ -12,6 +12,7 @@ from streamfw.app import App
 from streamfw.broker import Broker
 from streamfw.config.reading import read
 from streamfw.errors import ConfigError
+from streamfw.http.hosts import is_loopback
 from streamfw.http.server import address_of, listening_at
 from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.logs import configure_logging
@@ -41,6 +42,9 @@ def dashboard(
         bool, typer.Option("--remote", help="Answer a proxy and any host name. Then every page needs the token.")
     ] = False,
     late: Annotated[float, typer.Option(metavar="SECONDS", help="Point out queues whose messages wait longer.")] = 60.0,
+    path: Annotated[
+        str, typer.Option("--path", metavar="PATH", help="The path below which a proxy serves it, as in /queues.")
+    ] = "",
 ) -> None:
     """Show queues, subscribers and dead letters in a browser.
 
@@ -50,7 +54,6 @@ def dashboard(
         import uvicorn
 
         from streamfw.dashboard import Dashboard
-        from streamfw.dashboard.access import is_loopback
     except ImportError as error:
         raise CommandError(f"this needs {error.name}; install it with: pip install 'streamfw[dashboard]'") from error
 
@@ -63,7 +66,9 @@ def dashboard(
     try:
         host, port = address_of(listen)
         remote = remote or not is_loopback(host)
-        web = Dashboard(target, token=settings.http_token, remote=remote, processes=processes, late=late)
+        web = Dashboard(
+            target, token=settings.http_token, remote=remote, processes=processes, late=late, record=True, path=path
+        )
         socket = listening_at(host, port)
     except ConfigError as error:
         raise CommandError(str(error).replace("http: ", "--listen ", 1)) from error

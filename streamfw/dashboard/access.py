@@ -6,13 +6,13 @@ Theory of operation
     any client that has the token. A change always needs the token.
 
     A browser exchanges the token for a cookie with a signed expiry, so the token itself is stored nowhere. A form must
-    come from the same origin, and carry a value that is derived from the cookie.
+    come from the same origin, and carry a value that is derived from the cookie. Sessions that have signed out are
+    remembered until they expire. A restart forgets them, so it ends all sessions.
 """
 
 from __future__ import annotations
 
 import hmac
-import ipaddress
 import re
 import secrets
 import time
@@ -22,6 +22,7 @@ from urllib.parse import urlsplit
 from starlette.requests import Request
 
 from streamfw.errors import ConfigError
+from streamfw.http.hosts import host_of, is_loopback
 
 __all__ = ["HEADERS", "SESSION", "Access", "is_loopback"]
 
@@ -38,16 +39,6 @@ HEADERS: Final = {
     "cache-control": "no-store",
 }
 _OF_PROXIES: Final = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip", "via")
-_HOST: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9.]+))(?::\d+)?")
-
-
-def is_loopback(host: str) -> bool:
-    """Return whether a name or an address means this machine."""
-    try:
-        address = ipaddress.ip_address(host)
-    except ValueError:
-        return host == "localhost"
-    return (getattr(address, "ipv4_mapped", None) or address).is_loopback
 
 
 def _same(given: str, expected: str) -> bool:
@@ -61,16 +52,18 @@ class Access:
         if remote and not token:
             raise ConfigError("http_token", "a dashboard for other machines needs a token: set STREAMFW_HTTP_TOKEN")
         self._token, self.remote, self.has_token = token or "", remote, bool(token)
+        self._first_expiry = int(time.time()) + SESSION
+        self._ended: dict[str, int] = {}
 
     def admits(self, request: Request) -> bool:
         """Return whether the request may get any answer."""
         if self.remote:
             return True
-        host = _HOST.fullmatch(request.headers.get("host", "").lower())
+        host = host_of(request.headers.get("host", ""))
         near = request.client is not None and is_loopback(request.client.host)
         # Unless it is told otherwise, nginx adds no header and names the loopback host, but it speaks HTTP/1.0.
         direct = request.scope.get("http_version") != "1.0" and not any(name in request.headers for name in _OF_PROXIES)
-        return host is not None and is_loopback(host[1] or host[2]) and near and direct
+        return is_loopback(host) and near and direct
 
     def is_token(self, given: str) -> bool:
         """Return whether this is the token."""
@@ -88,11 +81,20 @@ class Access:
 
     def signed_in(self, request: Request) -> bool:
         """Return whether the request has the token, or a valid cookie."""
-        if self._has_bearer(request):
-            return True
+        return self._has_bearer(request) or self._session(request) is not None
+
+    def sign_out(self, request: Request) -> None:
+        """End the session of a request, also for copies of its cookie."""
+        if (found := self._session(request)) is not None:
+            self._ended = {one: expiry for one, expiry in (*self._ended.items(), found) if expiry > time.time()}
+
+    def _session(self, request: Request) -> tuple[str, int] | None:
+        """Return the valid session of a request, and its expiry."""
         session, _, signature = self._cookie(request).rpartition(".")
-        valid = self.has_token and _same(signature, self._signed("session", session))
-        return valid and int(session.partition(".")[0]) > time.time()
+        if not self.has_token or not _same(signature, self._signed("session", session)) or session in self._ended:
+            return None
+        expiry = int(session.partition(".")[0])
+        return (session, expiry) if expiry >= self._first_expiry and expiry > time.time() else None
 
     def form_key(self, request: Request) -> str:
         """Return the value that the forms of a signed-in browser carry."""
@@ -107,9 +109,10 @@ class Access:
         """Return whether a page of another origin has sent the request."""
         if (site := request.headers.get("sec-fetch-site")) is not None:
             return site not in ("same-origin", "none")
+        hosts = (request.headers.get("host"), request.headers.get("x-forwarded-host"))  # a page can set neither
         try:  # browsers send only this header over plain HTTP
-            return "origin" in request.headers and urlsplit(request.headers["origin"]).netloc != request.headers["host"]
-        except (KeyError, ValueError):
+            return "origin" in request.headers and urlsplit(request.headers["origin"]).netloc not in hosts
+        except ValueError:
             return True
 
     def _has_bearer(self, request: Request) -> bool:

@@ -28,12 +28,13 @@ from .pages import PAGES
 from .processes import Endpoint, Port, ThisProcess
 from .rendering import templates
 from .service import service_of
-from .site import Site, root_of
+from .site import Site
 
 __all__ = ["Dashboard"]
 
 _LARGEST: Final = 2 * 1024**2  # bytes of a form
 _NEXT: Final = re.compile(r"[a-z]*(\?[\w%=&+.~-]*)?", re.ASCII)  # one of our pages, and no other site
+_PATH: Final = re.compile(r"(/[\w~-][\w.~-]*)*/?", re.ASCII)
 _LOCAL: Final = (
     "This dashboard answers only on its own machine, under the name localhost or 127.0.0.1, and not through a proxy.\n"
     "For other addresses, set a token and use --remote, or Dashboard(.., remote=True).\n"
@@ -52,8 +53,11 @@ class Dashboard:
       is read directly.
     - `late`: seconds that a message may wait until its queue is pointed out.
     - `interval`: the least number of seconds between two readings.
+    - `record`: also read while no page is open, so that the charts have no gaps. It begins with the server, or with
+      the first request if the dashboard is mounted. Otherwise it connects to the brokers only while a page is open.
+    - `path`: the path below which a proxy serves it, such as ``/queues``, whether the proxy removes it or not.
 
-    It connects to the brokers only while a page is open. Raises `ConfigError`.
+    Raises `ConfigError`.
     """
 
     def __init__(
@@ -65,6 +69,8 @@ class Dashboard:
         processes: Sequence[str] = (),
         late: float = 60.0,
         interval: float = 2.0,
+        record: bool = False,
+        path: str = "",
     ) -> None:
         given: object = target
         if not isinstance(given, App | Broker):
@@ -72,6 +78,9 @@ class Dashboard:
         for option, seconds in (("late", late), ("interval", interval)):
             if not 0 < seconds < 10**9:
                 raise ConfigError(option, f"{seconds!r}: a positive number of seconds is needed")
+        if not _PATH.fullmatch(path):
+            raise ConfigError("path", f"{path!r}: a path of letters, digits and -._~ is needed, as in /queues")
+        self._record, self._path = record, path.rstrip("/")
         of_app = target.settings.http_token if isinstance(target, App) else None
         self._target, self._late, self._interval = target, late, interval
         self._access = Access(token or of_app, remote)
@@ -93,7 +102,10 @@ class Dashboard:
     @cached_property
     def _site(self) -> Site:
         """Created by the first request, because the app may get subscribers after it was mounted."""
-        return Site(service_of(self._target), self._access, self._endpoints, self._late, self._interval)
+        site = Site(service_of(self._target), self._access, self._endpoints, self._late, self._interval)
+        for watcher in site.watchers:
+            watcher.records = self._record
+        return site
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer a request."""
@@ -103,6 +115,10 @@ class Dashboard:
                 MutableHeaders(scope=message).update(HEADERS)
             await send(message)
 
+        if scope["type"] == "http" and self._path:
+            below = f"{scope['path']}/".startswith(f"{self._path}/")
+            inner = scope["path"].removeprefix(self._path) if below else scope["path"]
+            scope = {**scope, "path": self._path + (inner or "/"), "root_path": self._path}
         refused = scope["type"] == "http" and not self._access.admits(Request(scope))
         await (PlainTextResponse(_LOCAL, 403) if refused else self._web)(scope, receive, with_headers)
 
@@ -113,6 +129,8 @@ class Dashboard:
 
     @asynccontextmanager
     async def _lifespan(self, web: Starlette) -> AsyncIterator[None]:
+        for watcher in self._site.watchers if self._record else ():
+            watcher.start()
         yield
         await self.close()
 
@@ -144,19 +162,21 @@ class Dashboard:
             return self._site.bare_page(request, "login", wrong=False, next=then)
         if not self._access.is_token(values.get("token", "")):
             return self._site.bare_page(request, "login", 401, wrong=True, next=then)
-        response = RedirectResponse(f"{root_of(request)}/{then}", 303)
+        response = RedirectResponse(f"{self._site.root_of(request)}/{then}", 303)
         self._set_cookie(request, response, self._access.new_session(), SESSION)
         return response
 
     async def _logout(self, request: Request) -> Response:
         await self._form(request)
+        self._access.sign_out(request)
         response = self._site.redirect(request, "")
         self._set_cookie(request, response, "", 0)
         return response
 
     def _set_cookie(self, request: Request, response: Response, value: str, seconds: int) -> None:
-        name, secure = self._access.cookie_name(request), request.scope["scheme"] == "https"
-        path = f"{root_of(request)}/"
+        name, root = self._access.cookie_name(request), self._site.root_of(request)
+        secure = "https" in (request.scope["scheme"], request.headers.get("x-forwarded-proto"))
+        path = None if root == "." else f"{root}/"  # without a path, the browser takes that of the form
         response.set_cookie(name, value, seconds, path=path, secure=secure, httponly=True, samesite="lax")
 
     async def _form(self, request: Request) -> QueryParams:

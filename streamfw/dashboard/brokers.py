@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import deque
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Final, NamedTuple
@@ -16,8 +15,9 @@ from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.depths import Depth, Place, read_depths, require_data
 from streamfw.scheduling.store import ScheduleStore
 
+from .history import History
 from .service import QueueKey, Service, Subscriber
-from .watching import SPAN, Pace, Watcher, reason_of
+from .watching import Pace, Watcher, reason_of
 
 __all__ = ["PATIENCE", "BrokerWatcher", "Point", "Queue"]
 
@@ -35,20 +35,24 @@ class Point(NamedTuple):
     waiting: int | None
     oldest: float | None
 
+    def peak(self, later: Point) -> Point:
+        """Return the larger values of both."""
+        oldest = later.oldest if self.oldest is None else max(self.oldest, later.oldest or 0.0)
+        return Point(later.at, max(self.waiting or 0, later.waiting or 0), oldest)
+
 
 class Queue:
-    """The last status of a queue, and its readings of the last `SPAN` seconds."""
+    """The last status of a queue, and the `history` of its readings. `points`: the recent ones."""
 
     def __init__(self, key: QueueKey, depth: Depth) -> None:
         self.key, self.depth = key, depth
-        self.points: deque[Point] = deque()
+        self.history = History(Point.peak)
+        self.points = self.history.recent
 
     def add(self, at: float, depth: Depth) -> None:
         """Note a reading."""
         self.depth = depth
-        self.points.append(Point(at, depth.waiting, depth.oldest))
-        while len(self.points) > 2 and self.points[0].at < at - SPAN:
-            self.points.popleft()
+        self.history.add(Point(at, depth.waiting, depth.oldest))
 
     @property
     def recent(self) -> list[Point]:
@@ -152,6 +156,9 @@ class BrokerWatcher(Watcher):
             connection.allow_estimates()
         hurried = self.error is not None
         while self.watched:
+            if not self.viewed and not self._visit.locked():
+                async with self._visit:
+                    await self._close_lent()
             if hurried or time.monotonic() >= self._due:
                 await self._read(connection)
                 if self.error is None:
@@ -172,7 +179,7 @@ class BrokerWatcher(Watcher):
         try:
             async with asyncio.timeout(_READING):
                 self._note(self.asked_at, await read_depths(connection, self.place, self._service.app is not None))
-                if began >= self._details_due:
+                if began >= self._details_due and (self.viewed or first):
                     await self._read_details(connection)
                     self._details_due = began + _DETAILS
         except Exception as error:

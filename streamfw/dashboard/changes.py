@@ -14,7 +14,7 @@ from starlette.responses import Response
 
 from streamfw.administration import Pausing
 
-from .letters import change
+from .letters import change, requeue_all
 from .pages import asking, dead_letters
 from .site import Site
 
@@ -31,7 +31,10 @@ async def _change_letters(site: Site, request: Request, form: QueryParams, *, pu
         raise HTTPException(409, f"The confirmation named another broker than {broker.url}. Nothing was changed.")
     try:
         async with dead_letters(site, form, patience=None) as there:
-            changed = await change(there, form.get("shown", "").split(), purge)
+            if "all" in form and not purge:
+                changed = await requeue_all(there)
+            else:
+                changed = await change(there, form.get("shown", "").split(), purge)
     finally:
         broker.hurry()
     verb = "purged" if purge else "requeued"

@@ -5,25 +5,30 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
+from itertools import groupby, pairwise
 from typing import Final, NamedTuple, TypeAlias
 
 from .brokers import Queue
+from .history import DAY
 from .rates import Flow
 from .watching import SPAN
 
-__all__ = ["SPARK", "Chart", "Line", "Series", "chart", "depth_series", "depth_sparks", "flow_series"]
+__all__ = ["SPANS", "SPARK", "Chart", "Line", "Series", "chart", "depth_series", "depth_sparks", "flow_series"]
 
 Series: TypeAlias = Sequence[tuple[float, float]]
 SPARK: Final = 40  # points of a small chart
+SPANS: Final = {"10min": SPAN, "1h": 3600.0, "24h": DAY}
+_GAP: Final = 3 * SPAN  # seconds without a reading that interrupt a line
 _SHORTEST: Final = 10.0  # seconds that a chart shows at first
 _SMOOTH: Final = 3  # steps over which a rate is drawn
 
 
 class Line(NamedTuple):
-    """The path of a series, and that of the area below it."""
+    """The path of a series, and that of the area below it. `points`: its readings that are drawn."""
 
     path: str
     area: str
+    points: Series
 
 
 class Chart(NamedTuple):
@@ -34,20 +39,31 @@ class Chart(NamedTuple):
     seconds: float
 
 
-def chart(every: Sequence[Series], now: float, most: int = 150) -> Chart:
-    """Draw series on one scale, with at most about `most` points each. Without points, there are no lines."""
+def chart(every: Sequence[Series], now: float, most: int = 150, seconds: float | None = None) -> Chart:
+    """Draw the last `seconds` of series on one scale, with at most about `most` points each. Without points, there are
+    no lines. Without `seconds`, the chart begins with its first point, and covers at most `SPAN`."""
     every = [series for series in every if series]
-    seconds = min(SPAN, max([_SHORTEST, *(now - series[0][0] for series in every)]))
-    top = _round_up(max((value for series in every for _, value in series), default=0.0))
+    if seconds is None:
+        seconds = min(SPAN, max([_SHORTEST, *(now - series[0][0] for series in every)]))
+    thinned = [_peaks(series, now - seconds, seconds / most) for series in every]
+    top = _round_up(max((value for series in thinned for _, value in series), default=0.0))
     lines = []
-    for series in every:
-        size = math.ceil(len(series) / most)
-        peaks = [max(series[at : at + size], key=lambda one: one[1]) for at in range(0, len(series) - 1, size)]
-        points = [(100 - (now - at) / seconds * 100, 100 - value / top * 100) for at, value in (*peaks, series[-1])]
-        points.insert(0, (points[0][0] - 1, points[0][1]))  # a single reading is visible too
-        path = "M" + "L".join(f"{x:.1f} {y:.1f}" for x, y in points)
-        lines.append(Line(path, f"{path}V100H{points[0][0]:.1f}Z"))
+    for series in thinned:
+        path = area = ""
+        gaps = [at for at, (one, following) in enumerate(pairwise(series), 1) if following[0] - one[0] > _GAP]
+        for begin, end in pairwise((0, *gaps, len(series))):
+            points = [(100 - (now - at) / seconds * 100, 100 - value / top * 100) for at, value in series[begin:end]]
+            points.insert(0, (points[0][0] - 1, points[0][1]))  # a single reading is visible too
+            part = "M" + "L".join(f"{x:.1f} {y:.1f}" for x, y in points)
+            path, area = path + part, f"{area}{part}V100H{points[0][0]:.1f}Z"
+        lines.append(Line(path, area, series))
     return Chart(lines, top, seconds)
+
+
+def _peaks(series: Series, since: float, width: float) -> Series:
+    """Return the highest point of each `width` seconds, and the last one."""
+    slots = groupby((one for one in series[:-1] if one[0] >= since), lambda one: one[0] // width)
+    return [*(max(slot, key=lambda one: one[1]) for _, slot in slots), series[-1]]
 
 
 def _round_up(value: float) -> float:
@@ -81,7 +97,7 @@ def _sparks(queue: Queue, read_at: float) -> tuple[Chart, Chart]:
 def _sums(queues: tuple[Queue, ...], read_at: frozenset[float]) -> tuple[Series, Series]:
     readings: dict[tuple[float, str], tuple[int, float | None]] = {}
     for queue in queues:
-        for at, waiting, oldest in queue.points:
+        for at, waiting, oldest in queue.history:
             count, longest = readings.get((at, queue.key.broker), (0, None))
             readings[at, queue.key.broker] = count + (waiting or 0), max(oldest or 0.0, longest) if longest else oldest
     last: dict[str, tuple[int, float | None]] = {}
@@ -101,11 +117,13 @@ def flow_series(flow: Flow) -> tuple[Series, Series]:
 
 @lru_cache(maxsize=256)
 def _rates(flow: Flow, read_at: float) -> tuple[Series, Series]:
-    steps = list(flow.steps)
+    steps = list(flow.history)
     handled, failed = list[tuple[float, float]](), list[tuple[float, float]]()
     for end, step in enumerate(steps, 1):
-        some = steps[max(0, end - _SMOOTH) : end]
+        some = steps[max(0, end - _SMOOTH) : end] if step.seconds < _SHORTEST else [step]
         seconds = sum(one.seconds for one in some)
         handled.append((step.at, sum(one.handled for one in some) / seconds))
         failed.append((step.at, sum(one.failed for one in some) / seconds))
+    for series in (handled, failed) if steps else ():  # the first rate holds from the first report
+        series.insert(0, (steps[0].at - steps[0].seconds, series[0][1]))
     return handled, failed

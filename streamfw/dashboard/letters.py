@@ -1,4 +1,4 @@
-"""Dead letters by their error, and changes to exactly those that a confirmation has shown.
+"""The choice of dead letters, and changes to exactly those that a confirmation has shown.
 
 Theory of operation
     Brokers requeue and purge by message id, and several letters may have the same id. So a confirmation shows every
@@ -8,34 +8,23 @@ Theory of operation
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
-import re
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from streamfw.administration import DeadLetters
 from streamfw.errors import CommandError, NotPutBack
-from streamfw.message import ERROR_TYPE, Message
-from streamfw.observe.messages import all_of, error_of, is_dead_letter, origin_of, text_of
+from streamfw.message import Message
+from streamfw.observe.error_groups import by_error, digest
+from streamfw.observe.messages import all_of, error_of, is_dead_letter, matching, origin_of
 from streamfw.util.quantities import counted
 
-__all__ = ["SHOWN", "Changed", "ErrorGroup", "by_error", "change", "fingerprint", "to_confirm"]
+__all__ = ["MOST", "Changed", "browse", "change", "chosen_by", "find", "fingerprint", "requeue_all", "to_confirm"]
 
-SHOWN: Final = 500  # letters on a page
-_MOST: Final = 50_000  # letters that a change reads into memory
-# UUIDs, hashes and numbers, which would give each letter its own group.
-_VARYING: Final = re.compile(r"\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b|\b(?=[a-f]*\d)[0-9a-f]{8,}\b|\d+")
-
-
-class ErrorGroup(NamedTuple):
-    """Letters of one origin whose errors differ only in numbers and ids. `key` names the group in links."""
-
-    key: str
-    kind: str
-    error: str
-    origin: str
-    letters: Sequence[Message]
+MOST: Final = 50_000  # letters that a request reads into memory
+_HEAVY: Final = 50 * 1024**2  # bytes of bodies after which a page does not ask for ten times as many letters
 
 
 class Changed(NamedTuple):
@@ -48,62 +37,69 @@ class Changed(NamedTuple):
     refusal: str = ""
 
 
-def _digest(*parts: object) -> str:
-    return hashlib.sha256(ascii(parts).encode()).hexdigest()[:20]
-
-
 def fingerprint(letter: Message) -> str:
     """Return a text that tells a letter from others with its id."""
     body = hashlib.sha256(letter.body).digest() if isinstance(letter.body, bytes) else None
-    return _digest(letter.message_id, letter.timestamp, origin_of(letter), error_of(letter), body)
+    return digest(letter.message_id, letter.timestamp, origin_of(letter), error_of(letter), body)
 
 
-def by_error(letters: Iterable[Message]) -> list[ErrorGroup]:
-    """Group letters, the largest group first."""
-    found: dict[tuple[str, str, str], list[Message]] = {}
-    for letter in letters:
-        pattern = _VARYING.sub("…", error_of(letter)[:300])
-        found.setdefault((text_of(letter, ERROR_TYPE), pattern, origin_of(letter)), []).append(letter)
-    groups = [
-        ErrorGroup(_digest(kind, pattern, origin), kind, _common_error(some), origin, some)
-        for (kind, pattern, origin), some in found.items()
-    ]
-    return sorted(groups, key=lambda one: -len(one.letters))
+async def browse(found: DeadLetters) -> tuple[Sequence[Message], bool]:
+    """Return the letters that pages show, and whether there may be more."""
+
+    def heavy(some: Sequence[Message]) -> bool:
+        return sum(len(one.body) for one in some if isinstance(one.body, bytes)) > _HEAVY
+
+    letters = await all_of(found, heavy, most=MOST + 1)
+    return letters[:MOST], len(letters) > MOST or (len(letters) in (1000, 10_000) and heavy(letters))
 
 
-def _common_error(letters: Sequence[Message]) -> str:
-    """Return their error, with an ellipsis for each number in which they differ."""
-    columns = zip(*(_VARYING.findall(error_of(letter)[:300]) for letter in letters), strict=False)
-    values = (column[0] if len(set(column)) == 1 else "…" for column in columns)
-    return _VARYING.sub(lambda found: next(values, "…"), error_of(letters[0])[:300])
+def chosen_by(letters: Sequence[Message], query: Mapping[str, str]) -> Sequence[Message]:
+    """Return the letters that match the search `q`, the `ErrorGroup.key` `error`, and the fingerprint `letter`."""
+    letters = matching(letters, query.get("q", "").strip())
+    if "error" in query:
+        letters = [one for group in by_error(letters) if group.key == query["error"] for one in group.letters]
+    return [one for one in letters if fingerprint(one) == query["letter"]] if "letter" in query else letters
+
+
+async def find(found: DeadLetters, mark: str) -> Message | None:
+    """Return the letter with this fingerprint."""
+    letters = await all_of(found, lambda some: mark in map(fingerprint, some), most=MOST)
+    return next(iter(await asyncio.to_thread(chosen_by, letters, {"letter": mark})), None)
 
 
 async def _all(found: DeadLetters) -> Sequence[Message]:
-    letters = await all_of(found, lambda some: False, most=_MOST + 1)
-    if len(letters) > _MOST:
-        raise CommandError(f"there are more than {_MOST:,} letters, too many to check here: use `streamfw dlq`")
+    letters = await all_of(found, lambda some: False, most=MOST + 1)
+    if len(letters) > MOST:
+        raise CommandError(
+            f"there are more than {MOST:,} letters, too many to check here: requeue all, or use `streamfw dlq`"
+        )
     return letters
 
 
-async def to_confirm(found: DeadLetters, error: str | None, letter: str | None) -> tuple[list[Message], int]:
-    """Return the letters of an `ErrorGroup.key`, of a fingerprint, or of the whole page, together with those that share
-    their ids. Also return the number of the latter."""
+async def to_confirm(found: DeadLetters, query: Mapping[str, str]) -> tuple[list[Message], int]:
+    """Return the letters that are `chosen_by` a query, together with those that share their ids. Also return the number
+    of the latter."""
     letters = [one for one in await _all(found) if is_dead_letter(one)]
-    chosen = letters[:SHOWN]
-    if error is not None:
-        chosen = [one for group in by_error(chosen) if group.key == error for one in group.letters]
-    if letter is not None:
-        chosen = [one for one in chosen if fingerprint(one) == letter]
+    chosen = await asyncio.to_thread(chosen_by, letters, query)
     ids = {one.message_id for one in chosen}
     together = [one for one in letters if one.message_id in ids]
     return together, len(together) - len(chosen)
 
 
+async def requeue_all(found: DeadLetters) -> Changed:
+    """Requeue every letter without reading it, so that their number does not matter."""
+    try:
+        return Changed(await found.requeue(), 0, 0)
+    except NotPutBack as error:
+        return Changed(error.done, 0, 0, str(error))
+
+
 async def change(found: DeadLetters, shown: Sequence[str], purge: bool) -> Changed:
     """Requeue or purge the letters with these fingerprints. Raises `BrokerError` and `CommandError`."""
     left, mine, foreign = Counter(shown), Counter[str](), set[str]()
-    for letter in await _all(found):
-        if is_dead_letter(letter) and left[mark := fingerprint(letter)] > 0:
+    letters = await _all(found)
+    for letter, mark in zip(letters, await asyncio.to_thread(list, map(fingerprint, letters)), strict=True):
+        if is_dead_letter(letter) and left[mark] > 0:
             left[mark] -= 1
             mine[letter.message_id] += 1
         else:

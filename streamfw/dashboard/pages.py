@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
@@ -14,12 +15,13 @@ from starlette.responses import Response
 
 from streamfw.administration import Administration, DeadLetters, MessageHistory, Pausing
 from streamfw.broker import Connection, Subscription
+from streamfw.observe.error_groups import by_error
 from streamfw.observe.messages import group_of
 from streamfw.outbox.outbox import queue_of
 
 from .brokers import BrokerWatcher, Queue
 from .drawing import drawing_of
-from .letters import SHOWN, by_error, fingerprint, to_confirm
+from .letters import browse, chosen_by, find, fingerprint, to_confirm
 from .rates import Flow
 from .site import Site
 from .watching import reason_of
@@ -29,6 +31,7 @@ __all__ = ["PAGES", "asking", "dead_letters"]
 Page: TypeAlias = Callable[[Site, Request], Awaitable[Response]]
 _ROWS: Final = 50  # queues on the first screen
 _MESSAGES: Final = 20
+_LETTERS: Final = 50  # on a page
 _PATIENCE: Final = 60.0  # seconds for the answer of a broker
 
 
@@ -141,31 +144,43 @@ async def dead(site: Site, request: Request) -> Response:
 
 
 async def letters(site: Site, request: Request) -> Response:
-    """The oldest dead letters of a name, by their error."""
-    async with dead_letters(site, request.query_params) as there:
-        found = await there.list(SHOWN + 1)
-    broker, key = site.broker(request.query_params), site.key(request.query_params)
-    shown = found[:SHOWN]
-    values = {"groups": by_error(shown), "count": len(shown), "more": len(found) > SHOWN}
-    return site.page(request, "letters", broker=broker, key=key, **values)
+    """The errors of the dead letters that match a search, and one page of these letters."""
+    query = request.query_params
+    async with dead_letters(site, query) as there:
+        read, more = await browse(there)
+    # In a thread, because the app may run in this event loop.
+    found = await asyncio.to_thread(chosen_by, read, query)
+    groups = await asyncio.to_thread(by_error, found)
+    pages, wanted = max(1, math.ceil(len(found) / _LETTERS)), query.get("page", "")[:9]
+    number = min(max(1, int(wanted)), pages) if wanted.isdecimal() else 1
+    values = {"groups": groups, "count": len(found), "read": len(read), "more": more, "number": number, "pages": pages}
+    values |= {
+        "rows": found[(number - 1) * _LETTERS :][:_LETTERS],
+        "q": query.get("q") or None,
+        "error": query.get("error"),
+    }
+    return site.page(request, "letters", broker=site.broker(query), key=site.key(query), **values)
 
 
 async def letter(site: Site, request: Request) -> Response:
     """One dead letter with its headers and body."""
     async with dead_letters(site, request.query_params) as there:
-        found = [one for one in await there.list(SHOWN) if fingerprint(one) == request.query_params.get("letter")]
-    if not found:
+        found = await find(there, request.query_params.get("letter", ""))
+    if found is None:
         raise HTTPException(404, "This letter is no longer there. It was requeued or purged.")
     broker, key = site.broker(request.query_params), site.key(request.query_params)
-    return site.page(request, "letter", key=key, letter=found[0], history=broker.place.broker.offers(MessageHistory))
+    return site.page(request, "letter", key=key, letter=found, history=broker.place.broker.offers(MessageHistory))
 
 
 async def confirm(site: Site, request: Request) -> Response:
     """The letters that a requeue or a purge would change, and their broker."""
     query = request.query_params
     async with dead_letters(site, query) as there:
-        found, others = await to_confirm(there, query.get("error"), query.get("letter"))
-    values = {"found": found, "groups": by_error(found), "others": others, "purge": query.get("do") == "purge"}
+        if "all" in query:
+            return site.page(request, "confirm_all", broker=site.broker(query), key=site.key(query))
+        found, others = await to_confirm(there, query)
+    groups, shown = await asyncio.to_thread(lambda: (by_error(found), " ".join(map(fingerprint, found))))
+    values = {"found": found, "groups": groups, "shown": shown, "others": others, "purge": query.get("do") == "purge"}
     broker = site.broker(query)
     mine = {one.group for one in broker.place.subscriptions}
     foreign = Counter(group for one in found if (group := group_of(one)) and mine and group not in mine)

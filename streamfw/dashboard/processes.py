@@ -80,6 +80,10 @@ class Port:
     async def reports(self) -> Sequence[Report]:
         """Return the reports of all workers behind the port."""
         status, body = await self._ask("GET", "/activity", {}, _READING)
+        if status == 403 and self._token:  # it does not trust the name that we know it by
+            status, body = await self._ask("GET", "/activity", {"Authorization": f"Bearer {self._token}"}, _READING)
+        if status == 403:
+            raise CommandError("it refuses this name: use its IP address, or give it and the dashboard one http_token")
         try:
             return msgspec.json.decode(body, type=list[Report])
         except (msgspec.DecodeError, UnicodeDecodeError):

@@ -5,7 +5,6 @@ Each process is compared with its own last report, so a restart or a missed repo
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Mapping, Sequence
 from itertools import takewhile, zip_longest
 from typing import Final, NamedTuple
@@ -14,8 +13,8 @@ from streamfw.http.activity import SubscriberActivity
 from streamfw.http.reports import Report
 from streamfw.observe.metrics import BOUNDS
 
+from .history import History
 from .service import QueueKey, Subscriber
-from .watching import SPAN
 
 __all__ = ["WINDOW", "Flow", "Rates", "Step"]
 
@@ -36,20 +35,23 @@ class Step(NamedTuple):
         durations = tuple(a + b for a, b in zip_longest(self.durations, other.durations, fillvalue=0))
         return Step(self.at, self.seconds, self.handled + other.handled, self.failed + other.failed, durations)
 
+    def until(self, later: Step) -> Step:
+        """Return one step for the time of both, without durations."""
+        return Step(later.at, self.seconds + later.seconds, self.handled + later.handled, self.failed + later.failed)
+
 
 class Flow:
     """One subscriber over all processes. `now`: its last report in each. `recent`: the sum of the last `WINDOW`."""
 
     def __init__(self) -> None:
         self.now: list[SubscriberActivity] = []
-        self.steps: deque[Step] = deque()
+        self.history = History(Step.until)
+        self.steps = self.history.recent
         self.recent = Step(0.0, 0.0)
 
     def add(self, step: Step) -> None:
         """Note a step."""
-        self.steps.append(step)
-        while self.steps[0].at < step.at - SPAN:
-            self.steps.popleft()
+        self.history.add(step)
         last = list(takewhile(lambda one: one.at > step.at - WINDOW, reversed(self.steps)))
         self.recent = Step(step.at, sum(one.seconds for one in last))
         for one in last:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from datetime import UTC, datetime
 from functools import cache
 from typing import Final
@@ -9,21 +10,21 @@ from urllib.parse import urlencode
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
-from streamfw.message import ORIGIN, ORIGIN_ATTEMPT
+from streamfw.message import ERROR_PLACE, ORIGIN, ORIGIN_ATTEMPT, TRACEBACK
 from streamfw.observe import messages
 from streamfw.observe.metrics import BOUNDS
 from streamfw.util.printable import printable
 from streamfw.util.quantities import age, counted, number
 
-from .charts import SPARK, chart, depth_series, depth_sparks, flow_series
-from .letters import fingerprint
+from .charts import SPANS, SPARK, Chart, chart, depth_series, depth_sparks, flow_series
+from .letters import MOST, fingerprint
 
 __all__ = ["link", "templates"]
 
 _LONGEST: Final = 100_000  # characters of a body or a header
 
 
-def link(root: str, page: str = "", **query: object) -> str:
+def link(root: str, page: str = "", /, **query: object) -> str:
     """Return the path of a page. Names are in the query, because they may contain any character."""
     given = {name: value for name, value in query.items() if value is not None}
     return f"{root}/{page}{'?' if given else ''}{urlencode(given, errors='replace')}"
@@ -49,6 +50,17 @@ def _age(seconds: float | None) -> str:
     return age(seconds).replace(".0 s", " s").removesuffix(" 0 s") if seconds else "–"
 
 
+def _readings(drawn: Chart, scale: str, now: float) -> str:
+    """Return what the pointer shows, as JSON: the time axis, and for each line its times and values."""
+    shown = _age if scale == "age" else _rate
+    units = (" /s", " /s failed") if scale == "rate" else ("",)
+    lines = [
+        [(round(at), (shown(value) if value else "0") + unit) for at, value in line.points]
+        for line, unit in zip(drawn.lines, units, strict=False)
+    ]
+    return json.dumps({"now": now, "seconds": drawn.seconds, "lines": lines}, separators=(",", ":"))
+
+
 def _clip(text: str, length: int = _LONGEST) -> str:
     return text if len(text) <= length else f"{text[: length - 1]}…"
 
@@ -71,11 +83,12 @@ def templates() -> Environment:
         auto_reload=False,
     )
     made.filters.update(age=_age, bound=_bound, clip=_clip, counted=counted, moment=_moment, rate=_rate)
-    made.filters.update(number=lambda value: number(value) or "–", fingerprint=fingerprint)
+    made.filters.update(number=lambda value: number(value) or "–", fingerprint=fingerprint, readings=_readings)
     made.globals.update(
         SPARK=SPARK, chart=chart, depth_series=depth_series, depth_sparks=depth_sparks, flow_series=flow_series
     )
     made.globals.update(messages=messages, ORIGIN=ORIGIN, ORIGIN_ATTEMPT=ORIGIN_ATTEMPT)
+    made.globals.update(ERROR_PLACE=ERROR_PLACE, TRACEBACK=TRACEBACK, MOST=MOST, SPANS=SPANS)
     for name in made.list_templates():
         made.get_template(name)
     return made

@@ -15,19 +15,22 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from .access import Access
 from .brokers import BrokerWatcher, Queue
+from .charts import SPANS
 from .problems import problems_of
 from .processes import Endpoint, ProcessWatcher
 from .rendering import link, templates
 from .service import QueueKey, Service
 
-__all__ = ["Site", "root_of"]
+__all__ = ["Site"]
 
 _PATIENCE: Final = 0.1  # seconds that a page waits for a first reading; then it says that it is loading
+_SHORTEST: Final = 10.0  # seconds that charts show at first
 
 
-def root_of(request: Request) -> str:
-    """Return the path at which the dashboard is mounted."""
-    return quote(request.scope.get("root_path", "").rstrip("/"))
+def span_of(request: Request) -> str:
+    """Return the name of the time that a page's charts cover at most."""
+    span = request.query_params.get("span", "")
+    return span if span in SPANS else "1h"
 
 
 class Site:
@@ -40,6 +43,19 @@ class Site:
         self.brokers = [BrokerWatcher(service, place, interval) for place in service.places]
         self.processes = ProcessWatcher(endpoints, interval)
         self.watchers = (*self.brokers, self.processes)
+
+    def root_of(self, request: Request) -> str:
+        """Return what links begin with: the path at which the dashboard is mounted. A proxy may have removed a path
+        without telling, so a remote dashboard that knows none has relative links."""
+        root = quote(request.scope.get("root_path", "").rstrip("/"))
+        if root or not self.access.remote:
+            return root
+        return "." + "/.." * (request.scope["path"].count("/") - 1)
+
+    def seconds_shown(self, request: Request, now: float) -> float:
+        """Return the length of the time axis that the charts of a page share."""
+        began = min((one.began for one in self.watchers if one.began), default=now)
+        return min(SPANS[span_of(request)], max(_SHORTEST, now - began))
 
     async def look(self, patience: float = _PATIENCE) -> None:
         """Note a viewer, and wait a little for readings that have only begun."""
@@ -69,6 +85,7 @@ class Site:
         now = time.time()
         problems = problems_of(self.brokers, self.processes, self.late, now)
         states = {one.queue: one for one in problems if one.queue is not None}
+        values |= {"span": span_of(request), "seconds": self.seconds_shown(request, now)}
         return self.bare_page(request, template, status, site=self, now=now, problems=problems, states=states, **values)
 
     def bare_page(self, request: Request, template: str, status: int = 200, /, **values: object) -> Response:
@@ -77,7 +94,7 @@ class Site:
         query = request.scope["query_string"].decode("latin-1")
         context = {
             "site": None,
-            "link": partial(link, root_of(request)),
+            "link": partial(link, self.root_of(request)),
             "here": "" if request.method == "POST" else f"{path}?{query}" if query else path,
             "has_token": self.access.has_token,
             "form_key": self.access.form_key(request),
@@ -85,7 +102,6 @@ class Site:
         html = templates().get_template(f"{template}.html").render(context | values)
         return HTMLResponse(html.encode(errors="backslashreplace"), status)
 
-    @staticmethod
-    def redirect(request: Request, page: str, **query: object) -> Response:
+    def redirect(self, request: Request, page: str, **query: object) -> Response:
         """Send the browser to a page."""
-        return RedirectResponse(link(root_of(request), page, **query), 303)
+        return RedirectResponse(link(self.root_of(request), page, **query), 303)

@@ -2,7 +2,8 @@
 
 Theory of operation
     Pages never read queues themselves. They show the last reading of a `Watcher`, and tell it that they want more. It
-    runs until no page has asked for `IDLE` seconds. So the load does not depend on the number of viewers.
+    runs until no page has asked for `IDLE` seconds. So the load does not depend on the number of viewers. One that
+    `records` goes on, but looks only every `UNSEEN` seconds.
 
     Counting a large table is expensive, so `Pace` lets a watcher rest `REST` times as long as a reading takes.
 """
@@ -12,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import logging
+import math
 import time
 from abc import ABC, abstractmethod
 from collections import deque
@@ -25,7 +27,8 @@ __all__ = ["IDLE", "REST", "SPAN", "Pace", "Watcher", "reason_of"]
 logger = logging.getLogger("streamfw")
 
 IDLE: Final = 90.0  # browsers let a hidden tab ask only once per minute
-SPAN: Final = 600.0  # seconds that charts show
+UNSEEN: Final = 30.0
+SPAN: Final = 600.0  # seconds that small charts show
 REST: Final = 200  # Postgres may count with three processes, which then use 1.5 % of a core
 _AT_FIRST: Final = 60.0  # the longest rest until there are three readings to compare
 _WARM_UP: Final = 0.1  # seconds of a first reading that may be imports and prepared statements
@@ -45,35 +48,51 @@ class Pace:
 
 
 class Watcher(ABC):
-    """Reads something in the background, at most every `interval` seconds, while pages want it."""
+    """Reads something in the background, at most every `interval` seconds, while pages want it or it `records`.
+    `began`: when it started to."""
 
     def __init__(self, interval: float) -> None:
         self.interval = interval
-        self._wanted = 0.0
+        self.records, self.began = False, 0.0
+        self._wanted = -math.inf
         self._task: asyncio.Task[None] | None = None
-        self._hurry, self._has_read = asyncio.Event(), asyncio.Event()
+        self._hurry, self._has_read, self._wake = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
     @abstractmethod
     async def _run(self) -> None:
         """Read and `_pause` in turns, while it is `watched`."""
 
     @property
-    def watched(self) -> bool:
+    def viewed(self) -> bool:
         """Whether a page has asked lately."""
         return time.monotonic() - self._wanted < IDLE
 
-    def want(self) -> None:
+    @property
+    def watched(self) -> bool:
+        """Whether it goes on reading."""
+        return self.records or self.viewed
+
+    def start(self) -> None:
         """Start reading, or continue."""
-        self._wanted = time.monotonic()
         if self._task is None or self._task.done():
-            self._hurry, self._has_read = asyncio.Event(), asyncio.Event()
+            self._hurry, self._has_read, self._wake = asyncio.Event(), asyncio.Event(), asyncio.Event()
+            self.began = time.time()
             self._task = asyncio.create_task(self._run(), context=contextvars.Context())
+
+    def want(self) -> None:
+        """Note a viewer. The first one ends a long pause."""
+        if not self.viewed:
+            self._has_read.clear()
+            self._wake.set()
+        self._wanted = time.monotonic()
+        self.start()
 
     def hurry(self) -> None:
         """Read again at once, after a change."""
         self.want()
         self._has_read.clear()
         self._hurry.set()
+        self._wake.set()
 
     async def ready(self, patience: float) -> None:
         """Wait a little for the first reading, or for the one after `hurry`."""
@@ -92,10 +111,11 @@ class Watcher(ABC):
         if not self._hurry.is_set():
             self._has_read.set()
         with suppress(TimeoutError):
-            async with asyncio.timeout(self.interval):
-                await self._hurry.wait()
+            async with asyncio.timeout(self.interval if self.viewed else max(self.interval, UNSEEN)):
+                await self._wake.wait()
         hurried = self._hurry.is_set()
         self._hurry.clear()
+        self._wake.clear()
         return hurried
 
 

@@ -24,6 +24,7 @@ import msgspec
 
 from streamfw.errors import ConfigError, StreamError
 
+from .hosts import host_of, is_address, is_loopback
 from .reports import Report, ServedApp, metrics_text, report_of, require_packages
 
 if TYPE_CHECKING:
@@ -82,7 +83,7 @@ def serving(address: str, processes: Processes, token: str | None) -> Generator[
     host, port = address_of(address)
     listening = listening_at(host, port)
     config = uvicorn.Config(
-        _application(processes, token),
+        _application(processes, token, is_loopback(listening.getsockname()[0])),
         log_config=None,
         log_level="warning",
         access_log=False,
@@ -112,7 +113,7 @@ def listening_at(host: str, port: int) -> socket.socket:
         raise ConfigError("http", f"{host}:{port} cannot be used: {error.strerror or error}") from error
 
 
-def _application(processes: Processes, token: str | None) -> Starlette:
+def _application(processes: Processes, token: str | None, local: bool) -> Starlette:
     from starlette.applications import Starlette
     from starlette.responses import JSONResponse, Response
     from starlette.routing import Route
@@ -133,15 +134,22 @@ def _application(processes: Processes, token: str | None) -> Starlette:
         text = await asyncio.to_thread(metrics_text, await processes.reports())
         return Response(text, media_type="text/plain; version=0.0.4; charset=utf-8")
 
+    def has_token(request: Request) -> bool:
+        given = request.headers.get("authorization", "").removeprefix("Bearer ")
+        return token is not None and hmac.compare_digest(given.encode(), token.encode())
+
     async def activity(request: Request) -> Response:
+        # A dashboard on another machine may use any name. Unlike every browser, it sends none of these headers.
+        program = not local and not any(name in request.headers for name in ("user-agent", "accept", "accept-language"))
+        if not (is_address(host_of(request.headers.get("host", ""))) or program or has_token(request)):
+            return JSONResponse({"error": "ask for localhost or an IP address, or send the token (http_token)"}, 403)
         reports = [msgspec.structs.replace(one, metrics=[]) for one in (await processes.reports()).values()]
         return Response(msgspec.json.encode(reports), media_type="application/json")
 
     async def change(request: Request) -> Response:
         if token is None:
             return JSONResponse({"error": "set http_token (STREAMFW_HTTP_TOKEN) to pause subscribers here"}, 403)
-        given = request.headers.get("authorization", "").removeprefix("Bearer ")
-        if not hmac.compare_digest(given.encode(), token.encode()):
+        if not has_token(request):
             return JSONResponse({"error": "the token is missing or wrong"}, 401)
         name, verb = request.path_params["name"], request.path_params["verb"]
         if verb not in ("pause", "resume"):

@@ -25,7 +25,11 @@ def shop(broker, name="orders", group="shop"):
 
     @subscriber(name, attempts=1)
     async def ship(order: str) -> None:
-        if order in failing or order.startswith("!"):
+        if order.startswith("!"):
+            raise ValueError(order)
+        if order == "no card" and order in failing:  # each place is a group of errors
+            raise ValueError(order)
+        if order in failing:
             raise ValueError(order)
         handled.append(order)
 
@@ -59,7 +63,9 @@ def links_of(page, label):
 
 
 def form_of(page, action):
-    path, inner = re.search(rf'<form method="post" action="([^"]*/{action})">(.*?)</form>', page.text, re.S).groups()
+    path, inner = re.search(
+        rf'<form method="post" action="([^"]*/{action})"[^>]*>(.*?)</form>', page.text, re.S
+    ).groups()
     return path, {name: html.unescape(value) for name, value in re.findall(r'name="(\w+)" value="([^"]*)"', inner)}
 
 

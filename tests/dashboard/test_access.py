@@ -1,7 +1,9 @@
 """Who may read and change."""
 
+import re
 import time
 
+import httpx
 import pytest
 from fastapi import FastAPI
 
@@ -9,7 +11,7 @@ from streamfw.dashboard import Dashboard, access
 from streamfw.dashboard.pages import PAGES
 from streamfw.errors import ConfigError
 
-from .kit import TOKEN, fail, form_of, letters_of, links_of, text_of, visiting, visitor_of
+from .kit import TOKEN, Visitor, fail, form_of, letters_of, links_of, text_of, visiting, visitor_of
 
 
 @pytest.mark.parametrize("host", ["localhost", "LOCALHOST:1", "127.0.0.1:8090", "[::1]:8090"])
@@ -137,3 +139,49 @@ async def test_a_proxy_that_adds_no_header_is_known_by_its_protocol(visitor):
 
     async with visitor_of(nginx, "127.0.0.1:8000") as stranger:
         assert (await stranger.get("/letters?name=orders.dead")).status_code == 403
+
+
+async def test_signing_out_ends_the_session_for_a_copy_of_its_cookie(app, monkeypatch):
+    async with visiting(app, remote=True) as visitor, visitor_of(visitor.dashboard) as colleague:
+        await visitor.sign_in()
+        await colleague.sign_in()
+        copy = {"cookie": "=".join(*visitor.cookies.items())}
+        assert (await visitor.get("/", headers=copy)).status_code == 200
+        await visitor.post("/logout")
+        assert (await visitor.get("/", headers=copy)).status_code == 401
+        assert (await colleague.get("/")).status_code == 200
+    monkeypatch.setattr(access, "time", type("Later", (), {"time": lambda: time.time() + 2}))
+    async with visiting(app, remote=True) as restarted:
+        assert (await restarted.get("/", headers=copy)).status_code == 401
+
+
+@pytest.mark.parametrize(("path", "strips"), [("", True), ("/ops/queues", True), ("/ops/queues/", False)])
+async def test_below_the_path_of_a_proxy(app, path, strips):
+    async def proxy(scope, receive, send):
+        assert scope["path"].startswith("/ops/queues/")
+        headers = [(b"x-forwarded-host" if name == b"host" else name, value) for name, value in scope["headers"]]
+        inner = scope["path"].removeprefix("/ops/queues" if strips else "")
+        await near.dashboard(
+            scope | {"path": inner, "headers": [*headers, (b"host", b"127.0.0.1:8090")]}, receive, send
+        )
+
+    async def follow(page, link, **form):
+        method = "POST" if form else "GET"
+        return await far.request(
+            method, page.url.join(link), data=form, headers={"origin": "http://ops.example"} if form else {}
+        )
+
+    await fail(app, "no stock")
+    far = Visitor(transport=httpx.ASGITransport(proxy), base_url="http://ops.example", follow_redirects=True)
+    async with visiting(app, remote=True, path=path) as near, far:
+        page = await far.get("/ops/queues/letters?name=orders.dead")
+        action, values = form_of(page, "login")
+        page = await follow(page, action, **values, token=TOKEN)
+        assert (await follow(page, re.search(r'href="([^"]*css)"', page.text)[1])).status_code == 200
+        page = await follow(page, links_of(page, "Purge 1")[0])
+        action, values = form_of(page, "purge")
+        assert "1 dead letter purged" in text_of(await follow(page, action, **values))
+        missing = await far.get("/ops/queues/a/b")
+        assert (await follow(missing, links_of(missing, "Overview")[0])).url.path == "/ops/queues/"
+        assert (await follow(page, form_of(page, "logout")[0], any="")).status_code == 401
+        assert not far.cookies

@@ -34,6 +34,7 @@ async def test_an_operator_finds_requeues_purges_and_pauses(url):
         async with app.running(), visiting(shop(url, name, group=name), processes=[str(port)], interval=0.5) as visitor:
             await fail(app, "no stock", "no stock", "no card", name=name)
             await visitor.sees("/", f"3 dead letters in {dead}")
+            await visitor.sees(f"/letters?name={dead}", "At tests/dashboard/kit.py:", "raise ValueError(order)")
             await visitor.sees("/service", name, "ship")
             if url.startswith("kafka"):
                 await visitor.sees("/brokers", "Lag by partition", name)

@@ -42,6 +42,7 @@ async def test_an_operator_in_a_browser(page):
         async with served(dashboard) as url:
             await page.goto(url)
             await the_page_follows_and_keeps_its_focus(page, app, name)
+            await the_pointer_shows_values_in_all_charts(page)
             await hostile_text_stays_text(page)
             await a_letter_is_requeued_by_keyboard(page, app)
             await pages_fit_a_phone_and_follow_its_colours(page, url)
@@ -60,6 +61,14 @@ async def the_page_follows_and_keeps_its_focus(page, app, name):
     await expect(page.locator("h1")).to_have_text("1 problem")
     await expect(page.get_by_role("searchbox")).to_be_focused()
     await expect(page.get_by_role("searchbox")).to_have_value("half a wor")
+
+
+async def the_pointer_shows_values_in_all_charts(page):
+    await page.locator(".plot").first.hover()
+    await expect(page.locator(".plot output:visible")).to_have_count(3)
+    await expect(page.locator(".plot output").last).to_contain_text("/s failed")
+    await page.locator("h1").hover()
+    await expect(page.locator(".plot output:visible")).to_have_count(0)
 
 
 async def hostile_text_stays_text(page):
@@ -102,6 +111,8 @@ async def pages_fit_a_phone_and_follow_its_colours(page, url):
         await page.goto(f"{url}/{path}")
         assert await page.evaluate("document.documentElement.scrollWidth") == 360
         assert await page.locator("main img, main script").count() == 0
+    queues, charts = [await page.locator(one).bounding_box() for one in ("table", "#charts")]
+    assert queues["y"] < charts["y"]
     for scheme, colour in (("light", "rgb(244, 246, 249)"), ("dark", "rgb(15, 19, 26)")):
         await page.emulate_media(color_scheme=scheme)
         await expect(page.locator("body")).to_have_css("background-color", colour)

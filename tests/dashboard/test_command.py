@@ -46,6 +46,7 @@ def test_the_demo_has_live_traffic():
         (["--remote"], "needs a token"),
         (["--listen", "shop"], "--listen 'shop': an address and a port"),
         (["--listen", "TAKEN"], "cannot be used"),
+        (["--path", "//shop.example"], "as in /queues"),
         (["--process", "shop"], "streamfw run --http"),
         (["--broker", "memory://"], "live in one process"),
     ],

@@ -1,9 +1,11 @@
 """What the pages say about queues, subscribers and processes."""
 
 import asyncio
+import socket
 import time
 from typing import Annotated
 
+import httpx
 import pytest
 
 from streamfw import App, Publisher, every, subscriber
@@ -14,7 +16,7 @@ from streamfw.dashboard.problems import problems_of
 from streamfw.dashboard.processes import Port, ProcessWatcher
 from streamfw.dashboard.rates import Rates
 from streamfw.dashboard.service import service_of
-from streamfw.errors import ConfigError
+from streamfw.errors import CommandError, ConfigError
 from streamfw.http.activity import Activity, SubscriberActivity
 from streamfw.http.reports import Report
 from streamfw.http.server import OneProcess, listening_at, serving
@@ -126,10 +128,23 @@ async def test_failures_and_durations_come_through_the_port(app):
             assert "it refuses the token" in text_of(await visitor.submit(page, "pause"))
 
 
+async def test_the_port_tells_its_activity_under_a_foreign_name_only_for_the_token(app, monkeypatch):
+    with serving("127.0.0.1:0", OneProcess(app, asyncio.get_running_loop()), TOKEN) as port:
+        async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", trust_env=False) as client:
+            for host, status in (("localhost", 200), ("[::1]:1", 200), ("shop.example", 403), ("127.0.0.1.a", 403)):
+                assert (await client.get("/activity", headers={"host": host})).status_code == status
+            assert (await client.get("/health/live", headers={"host": "shop.example"})).status_code == 200
+        connect = socket.create_connection
+        monkeypatch.setattr(socket, "create_connection", lambda to, *more: connect(("127.0.0.1", port), *more))
+        assert await Port(f"shop.example:{port}", TOKEN).reports()
+        with pytest.raises(CommandError, match="use its IP address"):
+            await Port(f"shop.example:{port}", None).reports()
+
+
 async def test_a_process_that_is_away_is_a_problem(app):
-    with listening_at("127.0.0.1", 0) as socket:
-        socket.shutdown(2)  # refuses connections
-        async with visiting(app, processes=[f"127.0.0.1:{socket.getsockname()[1]}"]) as visitor:
+    with listening_at("127.0.0.1", 0) as closed:
+        closed.shutdown(2)  # refuses connections
+        async with visiting(app, processes=[f"127.0.0.1:{closed.getsockname()[1]}"]) as visitor:
             await visitor.sees("/", "1 problem", "The app at 127.0.0.1:")
 
 

@@ -20,6 +20,32 @@ function update(old, fresh) {
   before.slice(after.length).forEach((child) => child.remove());
 }
 
+// Shows the values of all charts at the time under the pointer. `pointed`: from 0 at their left edge to 1, or null.
+let pointed = null;
+
+function showValues() {
+  for (const plot of document.querySelectorAll("[data-readings]")) {
+    const { now, seconds, lines } = JSON.parse(plot.dataset.readings);
+    const time = now - (1 - pointed) * seconds;
+    const nearest = lines.map((line) => line.reduce((a, b) => (Math.abs(b[0] - time) < Math.abs(a[0] - time) ? b : a)));
+    const at = nearest[0][0];
+    const output = plot.querySelector("output");
+    output.hidden = pointed === null;
+    output.textContent = `${new Date(at * 1000).toISOString().slice(11, 19)} UTC: ${nearest.map((one) => one[1]).join(", ")}`;
+    const x = Math.max(0, Math.min(100, 100 - ((now - at) / seconds) * 100));
+    plot.querySelector(".cursor").setAttribute("d", pointed === null ? "" : `M${x} 0V100`);
+  }
+}
+
+for (const name of ["pointermove", "pointerdown"]) {
+  document.addEventListener(name, (event) => {
+    const box = event.target.closest?.("[data-readings]")?.getBoundingClientRect();
+    if (!box && pointed === null) return;
+    pointed = box ? (event.clientX - box.left) / box.width : null;
+    showValues();
+  });
+}
+
 const seconds = Number(document.body.dataset.refresh);
 const freeze = document.getElementById("freeze");
 const frozen = () => freeze.getAttribute("aria-pressed") === "true";
@@ -32,6 +58,7 @@ async function refresh() {
     const page = new DOMParser().parseFromString(await answer.text(), "text/html");
     if (frozen()) return;
     for (const id of ["main", "pages"]) update(document.getElementById(id), page.getElementById(id));
+    showValues();
     document.title = page.title;
     document.getElementById("offline").hidden = true;
   } catch {
