@@ -24,7 +24,7 @@ from .errors import (
     StreamError,
     Unavailable,
 )
-from .failures import place_of, summary_of, traceback_of
+from .failures.tracebacks import place_of, summary_of, traceback_of
 from .message import ERROR_PLACE, TRACEBACK, Message
 from .util.printable import error_text, one_line
 

@@ -21,7 +21,8 @@ from datetime import UTC, datetime
 from traceback import format_exception
 from typing import TYPE_CHECKING, Any, Final, TextIO, cast
 
-from streamfw.failures import place_of, summary_of, traceback_of, without_passwords
+from streamfw.failures.passwords import without_passwords
+from streamfw.failures.tracebacks import place_of, summary_of, traceback_of
 from streamfw.message import Message, MessageBatch
 from streamfw.outcome import DeadLetter, Drop, Outcome, Retry
 from streamfw.util.printable import one_line, printable

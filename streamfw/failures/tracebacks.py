@@ -12,35 +12,21 @@ from functools import lru_cache
 from traceback import walk_tb
 from typing import Final, Literal, NamedTuple
 
-from .errors import DecodeError, StreamError, redact
-from .util.printable import error_text, printable
+from streamfw.errors import DecodeError, StreamError
+from streamfw.util.printable import error_text, printable
 
-__all__ = ["MOST_TRACEBACK", "place_of", "summary_of", "traceback_of", "without_passwords"]
+from .passwords import without_passwords
+
+__all__ = ["MOST_TRACEBACK", "place_of", "summary_of", "traceback_of"]
 
 MOST_TRACEBACK: Final = 4096  # bytes
 _LINE: Final = 200  # characters of a place, or of a line of a traceback
 _RELATED: Final = 6  # errors in a traceback
-_PACKAGES: Final = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+_PACKAGES: Final = os.path.abspath(os.path.join(__file__, "..", "..", ".."))
 _OURS: Final = re.compile(re.escape(os.path.join(_PACKAGES, "streamfw")) + r"(_[a-z]+)?[/\\]")
 _STANDARD: Final = sysconfig.get_path("stdlib")
 _OF_CHILD: Final = "in its process:"  # begins the note in which a child process sends its traceback
 _FRAME: Final = re.compile(r'^[ |]+File "(.+)", line (\d+), in (.+)$', re.MULTILINE)
-# Without punctuation at the end, which belongs to the sentence around it.
-_URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]{0,40}://[^\s'\"<>]*[^\s'\"<>),.:;]")
-_SECRET: Final = re.compile(
-    r"(?i)(\bpass|\bpwd|pass(?:word|wd|phrase)|secret|token|api_?key)(\s*=(?!=)\s*|['\"]\s*:\s*(?=b?['\"]))"
-    r"(b?'[^']*'|b?\"[^\"]*\"|[^\s,;&)}\]]+)"
-)
-
-
-def without_passwords(text: str) -> str:
-    """Return `text` without passwords in URLs, and without values after ``password=`` or ``"password":``.
-
-    A last resort for the texts of other libraries. streamfw's own contain no passwords.
-    """
-    if "://" in text:
-        text = _URL.sub(lambda url: redact(url[0]) if "@" in url[0] else url[0], text)
-    return _SECRET.sub(r"\1\2***", text)
 
 
 def _cut(text: str, length: int) -> str:

@@ -1,0 +1,27 @@
+"""Removes passwords from foreign text."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from streamfw.errors import redact
+
+__all__ = ["without_passwords"]
+
+# Without punctuation at the end, which belongs to the sentence around it.
+_URL: Final = re.compile(r"[A-Za-z][A-Za-z0-9+.-]{0,40}://[^\s'\"<>]*[^\s'\"<>),.:;]")
+_SECRET: Final = re.compile(
+    r"(?i)(\bpass|\bpwd|pass(?:word|wd|phrase)|secret|token|api_?key)(\s*=(?!=)\s*|['\"]\s*:\s*(?=b?['\"]))"
+    r"(b?'[^']*'|b?\"[^\"]*\"|[^\s,;&)}\]]+)"
+)
+
+
+def without_passwords(text: str) -> str:
+    """Return `text` without passwords in URLs, and without values after ``password=`` or ``"password":``.
+
+    A last resort for the texts of other libraries. streamfw's own contain no passwords.
+    """
+    if "://" in text:
+        text = _URL.sub(lambda url: redact(url[0]) if "@" in url[0] else url[0], text)
+    return _SECRET.sub(r"\1\2***", text)
