@@ -41,8 +41,11 @@ class Handlers:
             return
         given = {place for handlers in list(_of_apps) for place in _by_place(handlers._given)}
         missing = {place: one for place, one in _by_place(list(MARKED)).items() if place not in given}
-        # Handlers of other modules may belong to an app that this process does not import.
-        in_sight = _by_place(list(getattr(sys.modules.get(self._module), "__dict__", {}).values()), given=False)
+        # Handlers of other modules may belong to an app that is not imported, and those of a factory to one not made.
+        values = list(getattr(sys.modules.get(self._module), "__dict__", {}).values())
+        uses = [one.__code__.co_names for one in values if type(one) is FunctionType]
+        of_factories = {name for names in uses if "App" in names for name in names}
+        in_sight = {place for place, one in _by_place(values, given=False).items() if name_of(one) not in of_factories}
         for place, handler in sorted(missing.items()):
             text = f"{_named(handler)} is marked as a handler, but not given to the app, so it never runs"
             if place in in_sight or (whole_process and not self._given):

@@ -223,6 +223,11 @@ async def wrapper() -> None: ...
 class Service:
     @subscriber("e")
     async def method(self, order: int) -> None: ...
+@subscriber("g")
+async def of_a_factory(order: int) -> None: ...
+
+def factory():
+    return App(of_a_factory)
 
 other = App(of_another_app)
 app = App(included, wrapper, Service().method, lifespan=briefly)
@@ -240,6 +245,7 @@ def test_handlers_that_no_app_has(tmp_path: Path) -> None:
         ["INFO", "streamfw", "foreign", "(elsewhere.py:9)"],
         ["WARNING", "streamfw", "forgotten", "(shop.py:12)"],
         ["WARNING", "streamfw", "in_a_router", "(shop.py:14)"],
+        ["INFO", "streamfw", "of_a_factory", "(shop.py:27)"],
     ]
     assert "warning: forgotten (shop.py:12) is marked" in output_of(tmp_path, "-m", "streamfw.cli", "check", "shop:app")
 
