@@ -61,8 +61,10 @@ def check(app: AppName, broker: BrokerUrl = None) -> None:
     _show_subscribers(app, built)
     _show_guarantees(built)
     _show_unread(built)
-    for _, text in loaded.likely_mistakes():
-        say(f"\nwarning: {text}", "yellow")
+    # An app without subscribers may only publish, from a program that has its own configuration.
+    for _, text in loaded.likely_mistakes(whole_process=bool(built.subscribers)):
+        if built.subscribers or text not in built.warnings:
+            say(f"\nwarning: {text}", "yellow")
 
 
 def _build(app: App) -> Built | list[Exception]:

@@ -131,7 +131,8 @@ def _as_worker(app: App, line: Lifeline, paused: Sequence[str]) -> None:
             for one in subscribers_named(built, name):
                 one.paused = True
     for name, broker in built.brokers.items():
-        if isinstance(broker, MemoryBroker) and name in built.origins:  # otherwise the app warns
+        used = name in built.origins or any(one.broker == name for one in built.subscribers)
+        if used and isinstance(broker, MemoryBroker):
             logger.warning(
                 "%s: each worker process has messages of its own there, which end with it", broker.describe()
             )
