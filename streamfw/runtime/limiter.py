@@ -72,6 +72,7 @@ class Limiter:
         self._line: OrderedDict[Signal, Delivery | None] = OrderedDict()  # the workers that wait
         self._recent: deque[float] = deque(maxlen=MOST)  # the last begins
         self._open = True
+        self.deadline = math.inf  # of a drain, by the loop's clock; no worker waits for a rate beyond it
 
     # -- for the pump
 
@@ -84,6 +85,7 @@ class Limiter:
         """Begin. `resume` continues with a message that waits. It returns False if the message is gone. `upcoming`
         returns the messages that workers take next."""
         self._resume, self._upcoming, self._open = resume, upcoming, True
+        self.deadline = math.inf
 
     async def close(self) -> None:
         """Forget the waiting messages, and give unused reservations back. Raises `BrokerError`."""
@@ -167,6 +169,8 @@ class Limiter:
                 if not gates:
                     return True
                 pause = _pause(self._gates, now) if next(iter(self._line)) is waiting else math.inf
+                if self.deadline < now + pause < math.inf:
+                    return False
                 if pause > 0:
                     await (waiting.wait() if pause == math.inf else waiting.wait_for(max(pause, _INSTANT)))
                 elif self._stored is not None and any(gate.needs_reservation(now) for gate in gates):

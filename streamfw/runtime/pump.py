@@ -186,6 +186,7 @@ class Pump(Control):
         self._stopping = True
         if self.plan.limiter is not None:
             self.plan.limiter.interrupt(close=True)
+            self.plan.limiter.deadline = deadline
         self.worker_pool.leave_threads = leave_threads
         if self.state == "live":
             self.state = "draining"
