@@ -23,6 +23,7 @@ from streamfw.brokerkit.secrets import Secret, SecretUnavailable
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, redact
 from streamfw_postgres.errors import DRIVER_ERRORS, refuses_login, refuses_tls, translated
 
+from .abandoned import AbandonedSessions
 from .login import Login
 from .pooler import PoolerSession, PoolMode, configure, shares_processes
 from .settings import Session, open_session
@@ -64,6 +65,7 @@ class Database:
         self._running = AsyncExitStack()
         self._has_worked = False  # so the URL and the login were right
         self._trying: list[asyncio.Task[None]] = []
+        self._abandoned = AbandonedSessions()
         self._detects = pool_mode == "auto"
         self.pooled = pool_mode == "transaction"
         """True behind a pooler of transactions. Known after the first connection."""
@@ -184,6 +186,7 @@ class Database:
         pooled = partial(self._open, purpose, {}, connection_class=PoolerSession, statement_cache_size=0)
         # There are few different statements, and they live as long as their connection.
         plain = partial(self._open, purpose, {}, connection_class=Session, max_cached_statement_lifetime=0)
+        self._abandoned.before_connecting(purpose)
         session = await (pooled if self.pooled else plain)()
         try:
             if (major := session.get_server_version().major) < 14:
@@ -199,6 +202,7 @@ class Database:
             await self._refuse_standby(session, purpose)
             if not session.pooled:
                 await open_session(session, settings)
+                await self._abandoned.admit(session, purpose)  # a pooler limits the processes by itself
             elif settings:
                 await configure(session, settings)
         except BaseException:

@@ -9,7 +9,7 @@ which restores the database user's own values. That costs no round trip, because
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final, Literal, TypeAlias
 
 import asyncpg
@@ -89,6 +89,7 @@ class Session(asyncpg.Connection):
     pooled = False  # behind a pooler of transactions
     of_role: tuple[list[str], list[str]] = ([], [])
     limits: Mapping[str, float] = {}
+    on_terminate: Callable[[int], None] | None = None  # gets the id of the server process
     _along = ""
     prepared: set[str] | None = None  # statements known by SQL's PREPARE; None where that would leak
 
@@ -108,6 +109,12 @@ class Session(asyncpg.Connection):
             if not self.is_closed():
                 raise
             raise asyncpg.InterfaceError("connection is closed") from error
+
+    def terminate(self) -> None:
+        """See `asyncpg.Connection.terminate`."""
+        if self.on_terminate is not None and not self.is_closed():
+            self.on_terminate(self.get_server_pid())
+        super().terminate()
 
     def send_along(self, sql: str) -> None:
         """Send `sql` together with the next command that has no arguments, in the same round trip."""

@@ -114,3 +114,34 @@ async def _publish(app: App, numbers: range) -> set[int]:
             accepted.add(number)
             break
     return accepted
+
+
+async def test_commits_that_wait_for_an_absent_standby_do_not_pile_up(own_postgres) -> None:
+    sql, errors = await own_postgres.facts.connect(), []
+    waiting = "select count(*) from pg_stat_activity where wait_event = 'SyncRep'"
+
+    async def publishes() -> bool:
+        try:
+            return bool(await app.publish("q", 1))
+        except PublishError as error:
+            errors.append(str(error))
+            return False
+
+    async def commits_wait() -> bool:
+        return not await publishes()
+
+    broker = PostgresBroker(own_postgres.facts.dsn, auto_migrate=True, command_timeout=1)
+    async with App(broker=broker).running() as app:
+        await eventually(publishes)
+        await sql.execute("alter system set synchronous_commit = on")
+        await sql.execute("alter system set synchronous_standby_names = 'absent'")
+        await sql.execute("select pg_reload_conf()")
+        await eventually(commits_wait)
+        for _ in range(3):
+            assert not await publishes()
+        assert "wait for a synchronous standby" in errors[-1]
+        assert await sql.fetchval(waiting) == 1
+        await sql.execute("alter system reset synchronous_standby_names")
+        await sql.execute("select pg_reload_conf()")
+        await eventually(publishes)
+    await sql.close()
