@@ -510,6 +510,10 @@ class Pump(Control):
             if delivery.lost:
                 self._forget(delivery)
                 return False
+            caps, limiter = self.plan.capabilities, self.plan.limiter
+            if caps.settlement == "grouped" and caps.retry and limiter is not None and limiter.waits_long(delivery):
+                self._settle(delivery, Retry(limiter.send_away(delivery), counted=False))  # or its claim stays open
+                return False
             if not self._stopping:
                 self.lanes.wait(delivery, outcome.after, retry=False)
             return True
