@@ -3,6 +3,8 @@
 - null: no headers.
 - ``{"tenant": "a", ...}``: the usual case, with values in UTF-8 and each name once.
 - ``[["tag", "a"], ["tag", "b"], ["raw", {"base64": "/w=="}], ["gone", null]]``: all other cases.
+
+A row that waits for its retry has its last error among them. `decode` leaves that out.
 """
 
 from __future__ import annotations
@@ -13,12 +15,14 @@ import binascii
 import msgspec
 
 from streamfw.errors import ArgumentError
-from streamfw.message import NO_HEADERS, REPLY_TO, Headers
+from streamfw.message import LAST_ERROR, NO_HEADERS, REPLY_TO, Headers
 
-__all__ = ["ASKING", "decode", "encode", "readable"]
+__all__ = ["ASKING", "FAILED", "decode", "encode", "last_error", "readable", "with_error"]
 
 ASKING = f'"{REPLY_TO}"'.encode()
 """Part of the column's value if the message asks for a reply. (Other messages rarely contain it.)"""
+FAILED = f'"{LAST_ERROR}"'.encode()
+"""The same, if it has a last error."""
 
 _encode = msgspec.json.encode
 _decode = msgspec.json.decode
@@ -51,6 +55,12 @@ def decode(raw: bytes | None) -> Headers:
     """Return the `Headers` of a column's value. Raises `ArgumentError` if streamfw did not write it."""
     if raw is None:
         return NO_HEADERS
+    if FAILED in raw:
+        return Headers.of(tuple([pair for pair in _all(raw).pairs if pair[0] != LAST_ERROR]))
+    return _all(raw)
+
+
+def _all(raw: bytes) -> Headers:
     try:
         read = _decode(raw)
         if isinstance(read, dict):
@@ -66,6 +76,26 @@ def readable(raw: bytes | None) -> Headers:
         return decode(raw)
     except ArgumentError:
         return NO_HEADERS
+
+
+def last_error(raw: bytes | None) -> str:
+    """Return the last error in a column's value, or an empty text."""
+    try:
+        return ((raw and _all(raw).raw(LAST_ERROR)) or b"").decode("utf-8", "replace")
+    except ArgumentError:
+        return ""
+
+
+def with_error(raw: bytes | None, error: str) -> bytes | None:
+    """Return a column's value with this last error, or without one if it is empty. None: the column stays as it is."""
+    if not error and (raw is None or FAILED not in raw):
+        return None
+    try:
+        pairs = decode(raw).pairs
+    except ArgumentError:
+        return None
+    last = ((LAST_ERROR, error.encode("utf-8", "replace")),) if error else ()
+    return encode(Headers.of((*pairs, *last))) or b"{}"
 
 
 def _bytes(value: object) -> bytes | None:

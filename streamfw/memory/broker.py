@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from streamfw.administration import Administration
+from streamfw.administration import Administration, Retrying, RetryingMessage
 from streamfw.broker import (
     REPLY_PREFIX,
     Broker,
@@ -142,7 +142,15 @@ class MemoryDelivery(Delivery, gc=False, kw_only=True):
 
 
 class MemoryConnection(
-    Administration, Transactions, MarkStore, TrackedStore, ScheduleStore, RateStore, UniqueMessages, Connection
+    Administration,
+    Retrying,
+    Transactions,
+    MarkStore,
+    TrackedStore,
+    ScheduleStore,
+    RateStore,
+    UniqueMessages,
+    Connection,
 ):
     """See `streamfw.broker.Connection`."""
 
@@ -329,6 +337,25 @@ class MemoryConnection(
         queue = self._store.topics.get(subscription.name, {}).get(subscription.group)
         return [] if queue is None else as_messages(queue.waiting_messages()[:limit])
 
+    async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
+        self.require_open()
+        queue = self._store.topics.get(subscription.name, {}).get(subscription.group)
+        epoch = now() - self._store.clock()
+        return [
+            RetryingMessage(
+                **msgspec.structs.asdict(as_messages([stored])[0]),
+                error=stored.last_error,
+                due=epoch + due,
+                holds_key=holds_key,
+            )
+            for stored, due, holds_key in ([] if queue is None else queue.retries()[:limit])
+        ]
+
+    async def retry_now(self, subscription: Subscription, message_ids: Sequence[str]) -> int:
+        self.require_open()
+        queue = self._store.topics.get(subscription.name, {}).get(subscription.group)
+        return 0 if queue is None else queue.retry_now(set(message_ids))
+
     async def close(self) -> None:
         """See `Connection.close`."""
         for source in list(self._sources):
@@ -385,6 +412,7 @@ class MemorySource(Source):
             delivery, due = cast(MemoryDelivery, one.delivery), now + one.seconds if one.seconds else None
             del self._out[delivery.tag]
             delivery.stored.attempt = delivery.attempt - 1
+            delivery.stored.last_error = delivery.last_error
             if due is not None and one.holds_key:
                 self._queue.hold(delivery.key, due)
             self._queue.put_back(delivery.stored, due)
@@ -458,6 +486,7 @@ class MemorySource(Source):
             stored = delivery.stored
             if isinstance(outcome, Retry):
                 stored.attempt += outcome.counted
+                stored.last_error = outcome.error
                 self._queue.put_back(stored, self._store.clock() + outcome.after if outcome.after else None)
             elif outcome is RELEASE:
                 self._queue.put_back(stored)

@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from copy import copy
 from heapq import heappop, heappush
 from typing import Any
@@ -70,6 +70,7 @@ class Stored(msgspec.Struct, gc=False):
     size: int
     may_ask: bool
     attempt: int = 0
+    last_error: str = ""
 
 
 class Queue:
@@ -143,6 +144,20 @@ class Queue:
         """Delay the messages of a key until `due`, when they are taken. They become due together, and so keep their
         order."""
         self._held[key] = due
+
+    def retries(self) -> list[tuple[Stored, float, bool]]:
+        """Return the waiting retries, each with its time and whether it holds its key."""
+        failed = [(stored, due) for due, _, stored in sorted(self._delayed) if stored.attempt or stored.last_error]
+        return [(stored, due, self._held.get(stored.key) == due) for stored, due in failed]
+
+    def retry_now(self, message_ids: Collection[str]) -> int:
+        """Make these retries due, with the messages behind them. Return their number."""
+        chosen = [(stored, holds) for stored, _, holds in self.retries() if stored.message_id in message_ids]
+        freed = {(stored.key, self._held.pop(stored.key, None)) for stored, holds in chosen if holds}
+        behind = {seq for due, seq, stored in self._delayed if (stored.key, due) in freed}
+        for stored in self.remove(behind | {stored.seq for stored, _ in chosen}):
+            self.put_back(stored)
+        return len(chosen)
 
     def copy_from(self, other: Queue) -> int:
         """Add copies of the messages of another queue. Return their bytes."""

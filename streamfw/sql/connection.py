@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from streamfw.administration import Administration, DeadLetters, QueueStatus
+from streamfw.administration import Administration, DeadLetters, QueueStatus, Retrying, RetryingMessage
 from streamfw.broker import Connection, Health, Source, Subscription
 from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.combining import Combined
@@ -45,6 +45,7 @@ from .own_administration import DeadRows, read_rows, read_tables
 from .own_rows import OwnRows
 from .queues import Queues
 from .rates import SqlRates
+from .retries import end_pauses, read_retries
 from .rows import SqlRows
 from .schedules import SqlSchedules
 from .schema import FORMAT
@@ -75,7 +76,7 @@ def name_mistakes(queues: Queues, subscription: Subscription) -> Iterator[str]:
 
 
 class SqlConnection(
-    SqlSchedules, Administration, Transactions, MarkStore, TrackedStore, RelayStore, RateStore, Connection
+    SqlSchedules, Administration, Retrying, Transactions, MarkStore, TrackedStore, RelayStore, RateStore, Connection
 ):
     """A back end adds `begin`, which creates the tables, and `layout_of`. `lease` and `poll` are seconds."""
 
@@ -236,12 +237,36 @@ class SqlConnection(
         """See `Administration.peek`."""
         name, group = subscription.name, subscription.group
         if (inserts := self.standard.inserts) is not None:
-            for reader in (*inserts.routes.readers([subscription]), inserts.routes.reader_of(name)):
-                if reader is not None and (reader.name, reader.group) == (name, group):
-                    return await self.database.read(partial(read_rows, inserts=inserts, reader=reader, limit=limit))
+            if (reader := inserts.routes.reader_for(subscription)) is not None:
+                return await self.database.read(partial(read_rows, inserts=inserts, reader=reader, limit=limit))
             if not group and any(one.table.dead for one in inserts.routes.dying_at(name)):
                 return await (await self.dead_letters(name)).list(limit)
         return await self.database.read(lambda s: read_waiting(s, name, group.removesuffix(_STANDARD), limit))
+
+    async def _layout_for(self, session: Session, subscription: Subscription) -> tuple[Layout, bool]:
+        """Return the layout of a subscription's rows, and whether they are in the standard table."""
+        name, group = subscription.name, subscription.group
+        if (inserts := self.standard.inserts) is not None and (reader := inserts.routes.reader_for(subscription)):
+            return await inserts.read_layout(session, reader.table), False
+        groups = await self.standard.groups(session, name, create=False)
+        return standard_layout(self.database.dialect, groups.get(group.removesuffix(_STANDARD), 0)), True
+
+    async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
+        """See `Retrying.retries`."""
+        holds = subscription.ordered_by is not None and subscription.retries_hold_key
+
+        async def work(session: Session) -> Sequence[RetryingMessage]:
+            layout, standard = await self._layout_for(session, subscription)
+            return await read_retries(session, layout, standard, subscription.name, limit, holds)
+
+        return await self.database.read(work)
+
+    async def retry_now(self, subscription: Subscription, message_ids: Sequence[str]) -> int:
+        """See `Retrying.retry_now`."""
+        layout, standard = await self.database.read(partial(self._layout_for, subscription=subscription))
+        count = await self.database.write(lambda session: end_pauses(session, layout, standard, set(message_ids)))
+        self.wake([subscription.name])
+        return count
 
     async def stored_ids(self, name: str) -> set[str]:
         """Return the ids of the unfinished messages at a name, for `CallerUnit.witness`."""

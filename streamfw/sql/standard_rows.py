@@ -13,7 +13,7 @@ from typing import Final, cast
 from streamfw.brokerkit import header_column
 from streamfw.brokerkit.leases.rows import Claim, RowId, Version
 from streamfw.brokerkit.leases.suspects import ALONE
-from streamfw.brokerkit.leases.table import BACK, DEAD, DONE, Ending, letter_headers
+from streamfw.brokerkit.leases.table import BACK, DEAD, DONE, Ending, letter_headers, retry_headers
 from streamfw.tables.rows import Spared, TableRow, attempts_after
 
 from .database import SECOND, Record, Session, chunks, slots
@@ -89,7 +89,7 @@ class StandardRows(SqlRows):
             SqlRow(
                 name=name, body=body, message_id=message_id, key=key, attempt=attempts + 1, timestamp=created / SECOND,
                 raw_headers=headers, lane=key if ordered else None, may_ask=headers is not None and asking in headers,
-                id=row_id, claim=claim, priority=priority, recovered=recovered,
+                id=row_id, claim=claim, priority=priority, recovered=recovered, stored_headers=headers,
             )
             for body, message_id, key, attempts, created, headers, priority, recovered, row_id in records
         ]  # fmt: skip
@@ -107,8 +107,9 @@ class StandardRows(SqlRows):
         for one in endings:
             due = now + int(one.after * SECOND) + 1 if one.after else None
             times = (None, due) if one.row.lane is None else (due, None)
-            alike.setdefault((attempts_after(one), *times), []).append(one.row.id)
+            alike.setdefault((attempts_after(one), *times, retry_headers(one)), []).append(one.row.id)
         sql = f"update {self.layout.by_id} set token = null, attempts = ?, leased_until = ?, due = ?"
+        sql += ", headers = coalesce(?, headers)"
         recovered = f"recovered % {ALONE}" if kind == BACK else "0"
         for values, ids in alike.items():
             await self._change(session, f"{sql}, recovered = {recovered}", values, ids)

@@ -106,6 +106,13 @@ class TableRoutes:
         first = {name: next((one for one in self._patterns if fnmatchcase(name, one)), None) for name in names}
         return [_routed(name, pattern.table) for name in names if name not in known and first[name] == pattern.name]
 
+    def reader_for(self, subscription: Subscription) -> Reader | None:
+        """Return the reader with the name and the group of a subscription. None: it has no table of the service."""
+        for reader in (*self.readers([subscription]), self.reader_of(subscription.name)):
+            if reader is not None and (reader.name, reader.group) == (subscription.name, subscription.group):
+                return reader
+        return None
+
     def reader_of(self, name: str) -> Reader | None:
         """Return the reader of the rows that were published to `name`, or whose table has this name."""
         known = next((one for one in self.readers() if one.name == name and not one.is_pattern), None)

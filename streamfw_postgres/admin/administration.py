@@ -8,7 +8,16 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from streamfw.administration import Administration, Detail, Details, Finished, MessageHistory, Pausing
+from streamfw.administration import (
+    Administration,
+    Detail,
+    Details,
+    Finished,
+    MessageHistory,
+    Pausing,
+    Retrying,
+    RetryingMessage,
+)
 from streamfw.broker import REPLY_PREFIX, DeadLetters, QueueStatus, Subscription
 from streamfw.errors import BrokerRefused
 from streamfw.message import Message
@@ -26,8 +35,9 @@ from streamfw_postgres.wal.table_copies import COPIES, REPEAT_SQL
 
 from .dead_letters import PostgresDeadLetters
 from .explain import Explained, explain
-from .own_tables import DeadRows, read_rows, read_tables
+from .own_tables import DeadRows, end_row_pauses, read_retried_rows, read_rows, read_tables
 from .queues import pause_groups, read_queues, read_waiting
+from .retries import end_pauses, read_retries
 from .slots import slot_detail
 from .status import Status, read_status
 
@@ -40,7 +50,7 @@ __all__ = ["PostgresAdministration"]
 _STANDARD: Final = " (standard table)"  # after a group that has moved to a table of the service
 
 
-class PostgresAdministration(Feature, Administration, Pausing, MessageHistory, Details):
+class PostgresAdministration(Feature, Administration, Retrying, Pausing, MessageHistory, Details):
     """The administrative part of a `PostgresConnection`."""
 
     parts = frozenset({HISTORY, COPIES})
@@ -91,12 +101,30 @@ class PostgresAdministration(Feature, Administration, Pausing, MessageHistory, D
         """See `Administration.peek`. The messages that wait for their time come last."""
         self.check_open()
         name, group = subscription.name, subscription.group
-        for reader in (*self.routes.readers([subscription]), self.routes.reader_of(name)):
-            if reader is not None and (reader.name, reader.group) == (name, group):
-                return await read_rows(self._on_tables, reader, limit)
+        if (reader := self.routes.reader_for(subscription)) is not None:
+            return await read_rows(self._on_tables, reader, limit)
         if not group and any(one.table.dead for one in self.routes.dying_at(name)):
             return await (await self.dead_letters(name)).list(limit)
         return await read_waiting(self._patient(), self.settings.schema, name, group.removesuffix(_STANDARD), limit)
+
+    async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
+        """See `Retrying.retries`."""
+        self.check_open()
+        if (reader := self.routes.reader_for(subscription)) is not None:
+            return await read_retried_rows(self._on_tables, reader, limit, subscription.retries_hold_key)
+        group = subscription.group.removesuffix(_STANDARD)
+        return await read_retries(self._patient(), self.settings.schema, subscription.name, group, limit)
+
+    async def retry_now(self, subscription: Subscription, message_ids: Sequence[str]) -> int:
+        """See `Retrying.retry_now`."""
+        self.check_open()
+        name, group = subscription.name, subscription.group.removesuffix(_STANDARD)
+        if (reader := self.routes.reader_for(subscription)) is not None:
+            count = await end_row_pauses(self._on_tables, reader, message_ids)
+        else:
+            count = await end_pauses(self._patient(), self.settings.schema, name, group, message_ids)
+        self.available(name)
+        return count
 
     async def history(
         self, name: str, *, message_id: str | None = None, key: str | None = None, limit: int = 100

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 import asyncpg
 import msgspec
 
+from streamfw.administration import RetryingMessage
 from streamfw.broker import DeadLetters, QueueStatus
 from streamfw.errors import BrokerRefused, NotPutBack
 from streamfw.message import Message, dead_letter_headers
@@ -25,7 +26,7 @@ from streamfw_postgres.schema.identifiers import quoted
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.store.scripts import literal
 
-__all__ = ["DeadRows", "fresh_values", "read_rows", "read_tables", "sql_of"]
+__all__ = ["DeadRows", "end_row_pauses", "fresh_values", "read_retried_rows", "read_rows", "read_tables", "sql_of"]
 
 log = logging.getLogger("streamfw.postgres")
 
@@ -113,9 +114,9 @@ async def read_tables(role: DedicatedConnection, routes: TableRoutes, readers: S
 
 
 async def _messages(
-    role: DedicatedConnection, sql: TableSql, name: str, where: str, order: str, limit: int
+    role: DedicatedConnection, sql: TableSql, name: str, where: str, order: str, limit: int, told: str = ""
 ) -> list[tuple[Message, str]]:
-    """Return rows as messages, each with its error."""
+    """Return rows as messages, each with its error, or with the text that `told` selects."""
     table, columns = sql.table, {name: column.base for name, column in sql.shape.columns.items()}
 
     def column(role: str, form: str, otherwise: str = "null") -> str:
@@ -128,7 +129,7 @@ async def _messages(
         column("attempts", "coalesce({}, 0)", "0"),
         column("created", "date_part('epoch', {})"),
         column("headers", "{}" if raw else "convert_to({}::text, 'UTF8')"),
-        column("error", "{}::text"),
+        told or column("error", "{}::text"),
     ]
     rows = f"(select {sql.alias}.* from {sql.name} where {where} order by {order} limit $1) {sql.alias}"
     select = f"select streamfw_body, {', '.join(values)} from {rows}, {ClaimSql(sql, columns).body()} order by {order}"
@@ -160,6 +161,37 @@ async def read_rows(role: DedicatedConnection, reader: Reader, limit: int) -> li
         delayed = all_of(sql.pending, sql.free, f"not ({due})")
         found += await _messages(role, sql, reader.name, delayed, sql.order("due"), limit - len(found))
     return [message for message, _ in found]
+
+
+def _retried(sql: TableSql) -> str:
+    return all_of(sql.pending, f"{sql['attempts']} > 0 and {sql['due']} > {NOW} and isfinite({sql['due']})")
+
+
+async def read_retried_rows(
+    role: DedicatedConnection, reader: Reader, limit: int, hold_keys: bool
+) -> list[RetryingMessage]:
+    """See `Retrying.retries`. No column has their errors. Raises `BrokerError`."""
+    if reader.table.due is None or reader.table.attempts is None:
+        return []
+    sql = await _sql_on(role, reader.table)
+    due = f"extract(epoch from {sql['due']})::text"
+    return [
+        RetryingMessage(
+            **{**msgspec.structs.asdict(message), "attempt": message.attempt + 1},
+            due=float(seconds),
+            holds_key=hold_keys and reader.ordered and message.key is not None,
+        )
+        for message, seconds in await _messages(role, sql, reader.name, _retried(sql), sql.order("due"), limit, due)
+    ]
+
+
+async def end_row_pauses(role: DedicatedConnection, reader: Reader, message_ids: Sequence[str]) -> int:
+    """See `Retrying.retry_now`. Raises `BrokerError`."""
+    if reader.table.due is None or reader.table.attempts is None:
+        return 0
+    sql = await _sql_on(role, reader.table)
+    chosen = f"{_retried(sql)} and {_message_id(sql)} = any($1::text[])"
+    return await role.count(f"update {sql.name} set {quoted(reader.table.due)} = {NOW} where {chosen}", message_ids)
 
 
 def fresh_values(sql: TableSql) -> dict[str, str]:

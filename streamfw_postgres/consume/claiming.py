@@ -111,7 +111,7 @@ class Claimer(Claims[PostgresDelivery]):
             PostgresDelivery(
                 name=name, body=b, message_id=m, key=k, attempt=a, timestamp=t, raw_headers=h,
                 lane=k if ordered else None, id=i, claim=claim, priority=p, recovered=r,
-                may_ask=h is not None and ASKING in h,
+                may_ask=h is not None and ASKING in h, stored_headers=h,
             )
             for i, a, r, p, t, m, k, h, b in rows
         ]  # fmt: skip

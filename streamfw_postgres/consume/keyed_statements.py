@@ -78,14 +78,15 @@ TICK = f""",
 # $1 consumer, $2 shards.
 END_HOLDS = f"delete from {{schema}}.held_key h where {_OVER}"
 
-# $1 consumer, $2 the member's token, $3 ids, $4 tokens, $5 next attempts, $6 seconds, $7 whether the key waits too.
-# Returns our ids.
+# $1 consumer, $2 the member's token, $3 ids, $4 tokens, $5 next attempts, $6 seconds, $7 whether the key waits too,
+# $8 new headers or null. Returns our ids.
 PUT_BACK = """
 with back as (
   update {schema}.message m set token = 0, lease_until = '-infinity', attempt = u.attempt - 1,
-    recovered = m.recovered % 100,
+    recovered = m.recovered % 100, headers = coalesce(u.headers, m.headers),
     run_at = case when u.after > 0 and not u.holds then now() + u.after * interval '1 s' end
-  from unnest($3::bigint[], $4::bigint[], $5::int[], $6::float8[], $7::bool[]) u (id, token, attempt, after, holds)
+  from unnest($3::bigint[], $4::bigint[], $5::int[], $6::float8[], $7::bool[], $8::bytea[])
+    u (id, token, attempt, after, holds, headers)
   where m.id = u.id and {ours} returning m.id, m.key, u.after, u.holds),
 held as (
   insert into {schema}.held_key (consumer, key_hash, until)

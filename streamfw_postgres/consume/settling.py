@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.rows import RowId, Version
-from streamfw.brokerkit.leases.table import DEAD, Ending, Failure, letter_headers
+from streamfw.brokerkit.leases.table import DEAD, Ending, Failure, letter_headers, retry_headers
 from streamfw.deprecated.imports import keep_names
 from streamfw.errors import BrokerError
 from streamfw.outcome import ACK, RELEASE
@@ -86,7 +86,8 @@ class MessageTable:
         self, holder: tuple[int, int], endings: Sequence[Ending[PostgresDelivery]], timeout: float | None
     ) -> set[int]:
         rows = [(d.id, d.claim.token, d.attempt, after, after > 0 and d.lane is not None) for d, _, after, _ in endings]
-        return set(await self._role.value(self._sql.put_back, *holder, *zip(*rows, strict=True), timeout=timeout))
+        columns = *zip(*rows, strict=True), list(map(retry_headers, endings))
+        return set(await self._role.value(self._sql.put_back, *holder, *columns, timeout=timeout))
 
     async def _write(self, endings: Sequence[Ending[PostgresDelivery]], timeout: float | None) -> set[int]:
         rows = [(one.row.id, one.row.claim.token, one.kind, one.after, self.headers(one)) for one in endings]
@@ -95,10 +96,10 @@ class MessageTable:
         return set(await self._role.value(sql, *columns, self._dead_letter, *self.member or (), timeout=timeout))
 
     def headers(self, ending: Ending[PostgresDelivery]) -> bytes | None:
-        """Return the last column of SETTLE_OTHERS: the headers of a dead letter, or a mark for the history."""
+        """Return the last column of SETTLE_OTHERS: the headers of a letter or a retry, or a mark for the history."""
         if ending.kind == DEAD:
             return headers.encode(letter_headers(ending.row, ending.outcome, self._group))
-        return b"ack" if ending.outcome is ACK else None
+        return b"ack" if ending.outcome is ACK else retry_headers(ending)
 
     async def existing(self, rows: Sequence[PostgresDelivery]) -> Collection[RowId]:
         return {r[0] for r in await self._role.fetch(self._sql.exist, [d.id for d in rows])}

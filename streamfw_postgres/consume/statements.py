@@ -100,7 +100,7 @@ _FREE = "q.lease_until < now()"
 _ACK = "delete from {schema}.message where id = any($1::bigint[]) and token = any($2::bigint[]){fence}"
 _FENCE = " and exists (select from {schema}.member o where o.consumer = ${n} and o.token = ${m})"
 
-# $1 ids, $2 tokens, $3 `Ending.kind`, $4 seconds, $5 headers of dead letters, $6 their queue. Returns our ids.
+# $1 ids, $2 tokens, $3 `Ending.kind`, $4 seconds, $5 new headers or null, $6 dead letters. Returns our ids.
 # If a suspect is given back, it did not die, so only its number of recoveries stays (% 100). A dead letter whose queue
 # is unknown stays unchanged and is not returned. The caller registers the queue and tries again.
 SETTLE_OTHERS = """
@@ -110,7 +110,7 @@ with u as materialized (
   where true{fence}),
 back as (
   update {schema}.message m set token = 0, lease_until = '-infinity', attempt = {attempt},
-    recovered = case when u.what = 2 then {recovered} % 100 else 0 end,
+    recovered = case when u.what = 2 then {recovered} % 100 else 0 end, headers = coalesce(u.headers, m.headers),
     run_at = case when u.what in (1, 5) and u.after > 0 then {now} + u.after * interval '1 s' end
   from u where m.id = u.id and {ours} and u.what in (1, 2, 5) returning m.id),
 gone as (

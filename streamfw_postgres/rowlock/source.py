@@ -212,7 +212,7 @@ class RowLockSource(QueueSource):
         batch = [
             PostgresDelivery(
                 name=name, body=b, message_id=m, key=k, attempt=a, timestamp=t, raw_headers=h,
-                id=i, claim=claim, priority=p, may_ask=h is not None and ASKING in h,
+                id=i, claim=claim, priority=p, may_ask=h is not None and ASKING in h, stored_headers=h,
             )
             for i, a, _, p, t, m, k, h, b, _ in rows
         ]  # fmt: skip

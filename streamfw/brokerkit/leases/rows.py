@@ -52,12 +52,14 @@ class Claim:
 
 class LeasedDelivery(Delivery, gc=False, kw_only=True):
     """A claimed row. ``gc=False`` is safe, because it refers only to text, bytes, numbers and its claim, which refers
-    to no row. `recovered`: see `suspects`."""
+    to no row. `recovered`: see `suspects`. `stored_headers`: the column of a standard table, which middleware
+    cannot change."""
 
     id: RowId
     claim: Claim
     priority: int
     recovered: int = 0
+    stored_headers: bytes | None = None
 
 
 class HeldLeases(Protocol[_Row]):

@@ -5,13 +5,26 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final, Generic, Literal, NamedTuple, Protocol, TypeAlias
 
+from streamfw.brokerkit.header_column import with_error
 from streamfw.errors import ArgumentError, BrokerError
 from streamfw.message import Headers, dead_letter_headers
 from streamfw.outcome import RELEASE, Ack, DeadLetter, Drop, Outcome, Retry
 
 from .rows import LeasedDelivery, LeaseTable, Row, RowId
 
-__all__ = ["BACK", "DEAD", "DEFER", "DONE", "RETRY", "Ending", "Failure", "Table", "ending", "letter_headers"]
+__all__ = [
+    "BACK",
+    "DEAD",
+    "DEFER",
+    "DONE",
+    "RETRY",
+    "Ending",
+    "Failure",
+    "Table",
+    "ending",
+    "letter_headers",
+    "retry_headers",
+]
 
 # Kinds of endings. BACK and DEFER return the attempt, and DEFER has a pause.
 RETRY, BACK, DONE, DEAD, DEFER = 1, 2, 3, 4, 5
@@ -53,6 +66,15 @@ def letter_headers(row: LeasedDelivery, outcome: Outcome, group: str) -> Headers
         return dead_letter_headers(original, "", "", row.name, group, row.attempt)
     told = outcome.reason, outcome.error_type, row.name, group, row.attempt
     return dead_letter_headers(original, *told, details=outcome.details)
+
+
+def retry_headers(one: Ending[Row]) -> bytes | None:
+    """Return the column of headers for a retry, with its last error. None: it stays as it is."""
+    if one.kind not in (RETRY, DEFER):
+        return None
+    return with_error(
+        one.row.stored_headers, one.outcome.error if isinstance(one.outcome, Retry) else one.row.last_error
+    )
 
 
 class Table(LeaseTable[Row], Protocol):

@@ -185,8 +185,8 @@ STATEMENTS: dict[str, tuple[str, str, int | None]] = {
     "join_turns": ("bigint[]", SOME, MANY),
     "end_holds": ("int, bigint", f"1, {ALL_SHARDS}", 200),
     "put_back": (
-        "int, bigint, bigint[], bigint[], int[], float8[], bool[]",
-        "1, 9, array[2, 4], array[0, 0], array[2, 1], array[9, 0], array[false, false]",
+        "int, bigint, bigint[], bigint[], int[], float8[], bool[], bytea[]",
+        "1, 9, array[2, 4], array[0, 0], array[2, 1], array[9, 0], array[false, false], array[null, null]::bytea[]",
         300,
     ),
     "move_turn": ("int, int", f"1, {FIRST_TURN + 5}", 200),

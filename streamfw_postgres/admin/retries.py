@@ -1,0 +1,67 @@
+"""The retries that wait in the standard table."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from streamfw.administration import RetryingMessage
+from streamfw.brokerkit.header_column import FAILED, last_error, readable
+from streamfw_postgres.schema.identifiers import placed
+from streamfw_postgres.sessions.dedicated import DedicatedConnection
+
+__all__ = ["end_pauses", "read_retries"]
+
+# $1 queue, $2 group, $3 the mark of a stored error. No index finds retries, so only the first rows of each state are
+# read. The retry of a held key is the first of its rows that has failed.
+_WAITING: Final = """
+with c as materialized (select id from {schema}.consumer where queue = $1::text and grp = $2::text),
+held as (
+  select distinct on (h.key_hash) m.id, m.message_id, h.until as due, h.key_hash
+  from (select id, priority, message_id, key, attempt, headers from {schema}.message
+    where consumer = (select id from c) and run_at is null
+      and exists (select from {schema}.held_key where consumer = (select id from c))
+    order by priority, id limit 200000) m
+  join {schema}.held_key h on h.consumer = (select id from c) and h.key_hash = hashtextextended(m.key, 0)
+  where m.attempt > 0 or position($3::bytea in m.headers) > 0 order by h.key_hash, m.priority, m.id),
+later as (
+  select id, message_id, run_at, null::bigint from (
+    select id, message_id, run_at, attempt, headers from {schema}.message
+    where consumer = (select id from c) and run_at is not null order by run_at limit 200000) m
+  where attempt > 0 or position($3::bytea in headers) > 0),
+waiting as (select * from held where due > now() union all select * from later)"""
+# $4 limit.
+_READ: Final = f"""{_WAITING}
+select m.body, m.message_id, m.key, m.attempt + 1, date_part('epoch', m.created_at), m.headers,
+  date_part('epoch', w.due), w.key_hash is not null
+from (select * from waiting limit $4) w join {{schema}}.message m using (id) order by w.due"""
+# $4 message ids.
+_END: Final = f"""{_WAITING},
+chosen as materialized (select * from waiting where message_id = any($4::text[])),
+keys as (
+  update {{schema}}.held_key set until = now()
+  where consumer = (select id from c) and key_hash = any(array(select key_hash from chosen)) returning 1),
+due as (
+  update {{schema}}.message set run_at = now()
+  where id = any(array(select id from chosen where key_hash is null)) and run_at is not null returning 1)
+select (select count(*) from keys) + (select count(*) from due)"""
+
+
+async def read_retries(
+    role: DedicatedConnection, schema: str, name: str, group: str, limit: int
+) -> list[RetryingMessage]:
+    """See `Retrying.retries`. Raises `BrokerError`."""
+    rows = await role.fetch(placed(_READ, schema), name, group, FAILED, limit)
+    return [
+        RetryingMessage(
+            name=name, body=body, message_id=message_id, key=key, attempt=attempt, timestamp=created,
+            raw_headers=readable(headers), error=last_error(headers), due=due, holds_key=holds_key,
+        )
+        for body, message_id, key, attempt, created, headers, due, holds_key in rows
+    ]  # fmt: skip
+
+
+async def end_pauses(role: DedicatedConnection, schema: str, name: str, group: str, message_ids: Sequence[str]) -> int:
+    """See `Retrying.retry_now`. Raises `BrokerError`."""
+    count: int = await role.value(placed(_END, schema), name, group, FAILED, message_ids)
+    return count
