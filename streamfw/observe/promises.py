@@ -140,6 +140,11 @@ EXCEPTIONS: Final = (
         "the retry is not stored, so only its process knows the error",
     ),
     Exemption(
+        ("last error",),
+        lambda it: it.reads("QueueTable"),
+        "the table has no column for it, since error= marks dead rows; the process of the retry knows it",
+    ),
+    Exemption(
         ("waiting key", "any backlog"),
         lambda it: it.subscription.ordered_by == "partition" or (it.consumer_group and it.subscription.transactional),
         "a partition is handled in one sequence, so a waiting message holds back all later ones",

@@ -163,7 +163,7 @@ async def test_publishing_to_a_fair_queue_needs_no_right_to_read_messages(databa
 # -- waiting retries
 
 
-def replica(database, runs, batch=False, **options):
+def replica(database, runs, batch=False, lease=30, **options):
     """An app in which a body of b"bad" waits for an hour after its first attempt."""
 
     def run(message):
@@ -178,7 +178,7 @@ def replica(database, runs, batch=False, **options):
 
     options |= {"batch": Batch(20)} if batch else {}
     handler = subscriber("q", group="g", ordered_by="key", workers=4, **options)(many if batch else one)
-    return App(handler, broker=PostgresBroker(database.dsn, poll=0.05))
+    return App(handler, broker=PostgresBroker(database.dsn, poll=0.05, lease=lease))
 
 
 def count(runs, body):
@@ -187,12 +187,12 @@ def count(runs, body):
 
 @pytest.mark.parametrize("batch", [False, True])
 async def test_waiting_retries_move_with_their_shard(database, batch):
-    runs, moved = [], []
-    async with kit(database) as on, replica(database, runs, batch).running():
+    runs, moved, lease = [], [], 7200  # a pause beyond the lease would be in the table from the start
+    async with kit(database) as on, replica(database, runs, batch, lease).running():
         await on.connection.publish([outgoing("q", b"bad", key=f"b{n}") for n in range(40)])
         await eventually(lambda: len(runs) == 40)
         await on.connection.publish([outgoing("q", b"behind", key=f"b{n}") for n in range(40)])
-        async with replica(database, moved, batch).running():
+        async with replica(database, moved, batch, lease).running():
             shared = "select count(*) = 2 from streamfw.member where bit_count(shards::bit(64)) = 30"
             await eventually(lambda: on.sql.fetchval(shared))
             await on.connection.publish([outgoing("q", b"good", key=f"g{n}") for n in range(100)])
