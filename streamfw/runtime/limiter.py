@@ -36,7 +36,7 @@ _INTERRUPTED = 0.05  # seconds until a message whose worker had to stop waiting 
 _MANY = 1000  # keys from which unused ones are looked for
 _CALLED = 1.0  # seconds after which a resumed message may have left the process, so the next one is resumed
 _SOON = 0.25  # seconds of work whose keys are reserved together
-_AWAY, _LONGEST_AWAY, _APART = 1.0, 60.0, 0.005  # seconds; see `Limiter.send_away`
+_AWAY, _LONGEST_AWAY, _APART = 1.0, 300.0, 0.005  # seconds; see `Limiter.send_away`
 _INSTANT = 1e-6  # the shortest timer
 
 

@@ -17,13 +17,14 @@ from streamfw.tables.letters import ROW, ROW_OF
 from streamfw.tables.placeholders import filled
 from streamfw.tables.rows import TableRow, attempts_after, recoveries
 
-from .database import SECOND, Record, Session
+from .database import SECOND, Record, Session, slots
 from .layout import Layout
 from .rows import SqlRow, SqlRows, as_bytes
 
 __all__ = ["OwnRows", "due_rows", "messages_of", "row_from_json", "selected"]
 
 _ROLES = ("message_id", "key", "attempts", "created", "headers", "priority", "leased_until")
+_MANY = 1000  # waiting rows whose keys a claim does not list
 
 
 def selected(layout: Layout) -> str:
@@ -94,17 +95,14 @@ def due_rows(layout: Layout, now: int, ordered: bool, retries_hold_key: bool = T
     due, values = layout.passed("due", now)
     if not ordered or not values:
         return due, values
-    key, waits = layout.sql_of("key"), f"not {due}"
-    same_key = f"{key} = {layout.sql}.{key}"
+    key, outer = layout.sql_of("key"), ", ".join([f"{layout.sql}.{column}" for column in layout.sequence])
+    earlier = f"{key} = {layout.sql}.{key} and ({', '.join(layout.sequence)}) < ({outer})"
     if (exact := layout.roles["key"].exact) != key:
-        same_key += f" and {exact} = {exact.replace(key, f'{layout.sql}.{key}', 1)}"
+        earlier += f" and {exact} = {exact.replace(key, f'{layout.sql}.{key}', 1)}"
     if not retries_hold_key and "attempts" in layout.roles:
-        waits += f" and coalesce({layout.sql_of('attempts')}, 0) = 0"
-    itself = " and ".join([f"{column} = {layout.sql}.{column}" for column in layout.ids])
-    # It stops at the row itself. For a comparison with the outer row, MySQL would read all rows of the key.
-    first = f"select {itself} from {layout.sql} earlier where {same_key} and {layout.mine} and ({itself} or {waits})"
-    first += f" order by {key}, {', '.join(layout.sequence)} limit 1"
-    return f"{due} and coalesce(({first}), 1)", [*values, *layout.values, *values]
+        earlier += f" and coalesce({layout.sql_of('attempts')}, 0) = 0"
+    waits = f"select 1 from {layout.sql} earlier where {earlier} and {layout.mine} and not {due}"
+    return f"{due} and not exists ({waits})", [*values, *layout.values, *values]
 
 
 class OwnRows(SqlRows):
@@ -114,8 +112,25 @@ class OwnRows(SqlRows):
     def _selected(self) -> str:  # type: ignore[override]
         return selected(self.layout)
 
-    def _ready(self, now: int) -> tuple[str, list[object]]:
-        return due_rows(self.layout, now, self._ordered, self._subscription.retries_hold_key)
+    async def _ready(self, session: Session, now: int) -> tuple[str, list[object]]:
+        """To check one row for earlier ones, MySQL reads all rows of its key. So there, only keys with a waiting row
+        are checked, and none that the claim passes over anyway."""
+        layout = self.layout
+        checked, values = due_rows(layout, now, self._ordered, self._subscription.retries_hold_key)
+        if not (self._ordered and values and self._dialect.lock):
+            return checked, values
+        (due, times), key = layout.passed("due", now), layout.roles["key"]
+        sql = f"select {key.sql} from {layout.sql} where {layout.mine} and {key.sql} is not null and not {due} limit ?"
+        waiting = [one[0] for one in await session.rows(sql, [*layout.values, *times, _MANY])]
+        if len(waiting) < _MANY:
+            if not (keys := set(waiting).difference(self.passed)):
+                return due, times
+            unchecked, more = self._dialect.not_among(key.exact, keys)
+        elif self.passed:
+            unchecked, more = f"{key.exact} in ({slots(self.passed)})", list(self.passed)
+        else:
+            return checked, values
+        return f"{due} and case when {unchecked} then 1 else {checked} end", [*times, *more, *values]
 
     async def _rows_of(self, session: Session, records: Sequence[Record], claim: Claim) -> list[TableRow]:
         layout, subscription = self.layout, self._subscription

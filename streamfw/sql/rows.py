@@ -63,7 +63,7 @@ class SqlRows(FencedRows):
         """The keys that the last claim has passed over."""
 
     @abstractmethod
-    def _ready(self, now: int) -> tuple[str, list[object]]:
+    async def _ready(self, session: Session, now: int) -> tuple[str, list[object]]:
         """Return the condition for rows whose time has come, with its values."""
 
     @abstractmethod
@@ -101,10 +101,10 @@ class SqlRows(FencedRows):
         if self._ordered:
             await self._dialect.take_turn(session, f"{layout.sql} {layout.values}")
         now = await session.now()
-        (ready, times), (free, until) = self._ready(now), layout.passed("leased_until", now)
         self.passed = await self._held_keys(session, now, spared, ours) if self._ordered else ()
         others, keys = self._of_other_keys(self.passed) if self.passed else ("1 = 1", [])
-        # Keys come before `ready`, which may have a subquery.
+        # After the leases, because another process may replace one by a due time meanwhile.
+        (ready, times), (free, until) = await self._ready(session, now), layout.passed("leased_until", now)
         where, values = f"{layout.wanted} and {others} and {ready} and {free}", [*layout.values, *keys, *times, *until]
         if self._dialect.lock:
             records = await self._lock_next(session, where, values, want, inline, spared)

@@ -42,7 +42,7 @@ class StandardRows(SqlRows):
         """The id of the group."""
         return cast(int, self.layout.values[0])
 
-    def _ready(self, now: int) -> tuple[str, list[object]]:
+    async def _ready(self, session: Session, now: int) -> tuple[str, list[object]]:
         return self._dialect.null_range("due"), []
 
     def _of_other_keys(self, keys: Collection[object]) -> tuple[str, list[object]]:

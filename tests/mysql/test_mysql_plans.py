@@ -66,3 +66,18 @@ async def test_a_flag_that_may_be_null_gets_a_warning(mysql, url, caplog):
     async with MySqlBroker(url).connect() as connection:
         await connection.open(Subscription("t", source=QueueTable("t", id="id", leased_until="until", done="sent")))
     assert "the flag 'sent' may be null: make it `not null default 0`" in caplog.text
+
+
+@pytest.mark.parametrize("waiting", [0, 1, 2000])
+async def test_the_backlog_of_a_held_key_in_an_own_table_is_read_once(mysql, url, waiting):
+    mysql.sql(
+        "create table t (id int primary key, k varchar(9), until datetime, due datetime, index (k, id))",
+        f"insert into t (id, k) select n, if(n <= 3000, 'held', n % 5000) from {NUMBERS}",
+        "update t set until = '2200-01-01' where id = 1",
+        f"update t set due = '2200-01-01' where id > 10000 - {waiting}",
+        "analyze table t",
+    )
+    table = QueueTable("t", id="id", key="k", leased_until="until", due="due")
+    async with MySqlBroker(url).connect() as connection:
+        claimed, reads = await reads_of_a_claim(connection, Subscription("t", source=table, ordered_by="key"))
+    assert claimed == 10 and reads < 50_000
