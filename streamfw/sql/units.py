@@ -172,7 +172,7 @@ class LeaseSource(RowSource):
             return spared
         old = takewhile(lambda row: row.leased_at is not None and row.leased_at[1] < before, self.out.rows.values())
         holding = {row.key: row.id for row in old if self.subscription.retries_hold_key or row.id not in self._retried}
-        busy = self.out.busy_keys(()) if holding else ()
+        busy = self.out.busy_keys((), self.subscription.batch) if holding else ()
         return {**spared, **{row_id: key for key, row_id in holding.items() if key in busy}}
 
     async def _may_claim(self) -> bool:

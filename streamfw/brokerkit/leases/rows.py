@@ -127,11 +127,12 @@ class OpenRows(Generic[Row]):
         lanes = {d.lane for d in deliveries} - {None}
         return self.lose([d for d in self.rows.values() if d.lane in lanes])
 
-    def busy_keys(self, retried: Collection[RowId]) -> set[str | None]:
+    def busy_keys(self, retried: Collection[RowId], batch: int | None = None) -> set[str | None]:
         """Return the keys of which no more rows should be claimed: many are open, or some wait behind a retry."""
         behind = Counter([d.key for d in self.rows.values() if d.id not in retried])
         waiting = {self.rows[row_id].key for row_id in retried if row_id in self.rows}
-        return {key for key, rows in behind.items() if key is not None and (rows >= _MANY or key in waiting)}
+        many = max(_MANY, 2 * (batch or 1))
+        return {key for key, rows in behind.items() if key is not None and (rows >= many or key in waiting)}
 
     def overdue(self, now: float) -> list[Row]:
         """Return the rows whose lease has ended by our clock."""
