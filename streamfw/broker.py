@@ -174,9 +174,12 @@ class Source(ABC):
 
     `forgot` is set for reply inboxes (`REPLY_PREFIX`). A source that does not store replies calls it, with the reason,
     if replies to earlier requests were lost.
+
+    `knows_backlog`: `gauges` has ``waiting`` or ``lag``. Otherwise the metrics use `Administration.queues`.
     """
 
     forgot: Callable[[BrokerError], None] | None = None
+    knows_backlog: ClassVar[bool] = False
 
     @abstractmethod
     async def fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:

@@ -516,6 +516,8 @@ class App:
 
     def metrics(self) -> list[Metric]:
         """Return the current counters and gauges. Thread-safe."""
+        if (current := self._current) is not None:
+            current.backlogs.wanted()
         return collect(self.snapshot())
 
     @property

@@ -32,6 +32,8 @@ from streamfw.runtime.pump import Pump
 from streamfw.runtime.watchdog import Watchdog
 from streamfw.util.printable import error_text
 
+from .backlogs import Backlogs
+
 __all__ = ["AppRun", "subscribers_named"]
 
 logger = logging.getLogger("streamfw")
@@ -63,6 +65,7 @@ class AppRun:
         self.components = RunningComponents(built.components, self.failed)
         self.connections: dict[str, Connection] = {}
         self._late = LateBrokers(self.connections, self._join, self.failed, settings.wait)
+        self.backlogs = Backlogs(built.subscribers, self.connections)
         self.inboxes: dict[str, ReplyInbox] = {}
         self.pumps: list[Pump] = []
         self._solo = Solo()
@@ -337,6 +340,7 @@ class AppRun:
         await to_its_end(self._drain_all(deadline))
 
     async def _drain_all(self, deadline: float) -> None:
+        await self.backlogs.close()
         await self._late.stop()
         ends = [pump.drain(deadline, self._ends_process) for pump in self.pumps]
         ends.append(self.components.drain(deadline))

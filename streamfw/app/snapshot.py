@@ -117,7 +117,7 @@ def _subscriber(one: BuiltSubscriber, built: Built, run: AppRun | None) -> Subsc
             "workers": pump.worker_pool.workers,
             "busy": sum(slot.busy for slot in slots),
         },
-        source=_gauges(pump.source.gauges),
+        source={**run.backlogs.of(one), **_gauges(pump.source.gauges)},
         handlers=tuple(_handlers(pump)),
     )
 

@@ -105,7 +105,7 @@ _OF_SOURCES: Final = {
     "parked_keys": "Keys of a shared group with more messages than its state lists.",
     "gone": "Unfinished messages that this process found dropped from the log.",
     "limit_reached": "1 while a limit of a shared group holds back claims or scans.",
-    "waiting": "Messages that wait for this group in all processes, counted up to 100,000.",
+    "waiting": "Messages that wait for this group in all processes.",
     "delayed": "Messages whose time has not come.",
     "oldest_seconds": "Age of the first waiting message.",
     "buffered": "Messages that came and wait to be fetched.",

@@ -59,6 +59,8 @@ class SharedSources(Logs, Connection):
 class SharedSource(Source):
     """See `Source`."""
 
+    knows_backlog = True
+
     def __init__(self, host: SharedSources, reader: Reader, subscription: Subscription, lease: float) -> None:
         self._host, self.reader, self.subscription, self._lease = host, reader, subscription, lease
         self.name = subscription.name

@@ -55,6 +55,7 @@ _SEEN = 60.0
 class QueueSource(TableSource[PostgresDelivery]):
     """One subscription to a queue of the standard table. Each form derives from this class."""
 
+    knows_backlog = True
     _claimer: Claimer
     _messages: MessageTable
     _claimer_type = Claimer

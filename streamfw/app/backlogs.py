@@ -1,0 +1,82 @@
+"""Measures what waits for the subscribers of a running app, while its metrics are read."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Final
+
+from streamfw.administration import Administration, QueueStatus
+from streamfw.broker import Connection
+from streamfw.brokerkit.cancellation import ended
+from streamfw.build.built import BuiltSubscriber
+
+__all__ = ["Backlogs"]
+
+logger = logging.getLogger("streamfw")
+EVERY: Final = 5.0  # least seconds between two measurements
+_SHARE: Final = 0.01  # of the time that measuring may take, because it counts every queue of a server
+_LONGEST: Final = 60.0  # seconds for one measurement
+_READ: Final = 90.0  # seconds after which nobody seems to read the metrics any more
+
+
+class Backlogs:
+    """Asks each broker for its queues. Sources that know their backlog or their lag are left out."""
+
+    def __init__(self, subscribers: Sequence[BuiltSubscriber], connections: Mapping[str, Connection]) -> None:
+        self._subscribers, self._connections = subscribers, connections
+        self._loop = asyncio.get_running_loop()
+        self._read_at, self._closed = -math.inf, False
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._values: dict[str, dict[tuple[str, str], Mapping[str, float]]] = {}
+
+    def of(self, one: BuiltSubscriber) -> Mapping[str, float]:
+        """Return the last gauges of a subscriber. Thread-safe."""
+        if _measures_itself(one):
+            return {}
+        return self._values.get(one.broker, {}).get((one.subscription.name, one.subscription.group), {})
+
+    def wanted(self) -> None:
+        """Note that the metrics are read. Thread-safe."""
+        self._read_at = time.monotonic()
+        with suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(self._start)
+
+    async def close(self) -> None:
+        """Stop measuring."""
+        self._closed = True
+        await ended(self._tasks.values(), timeout=1.0)
+
+    def _start(self) -> None:
+        for name in () if self._closed else self._connections:
+            if (name not in self._tasks or self._tasks[name].done()) and self._unmeasured(name):
+                self._tasks[name] = self._loop.create_task(self._measuring(name), name="streamfw backlog")
+
+    def _unmeasured(self, broker: str) -> list[BuiltSubscriber]:
+        live = [one for one in self._subscribers if one.broker == broker and one.pump and one.pump.state == "live"]
+        return [one for one in live if not _measures_itself(one)]
+
+    async def _measuring(self, broker: str) -> None:
+        while time.monotonic() - self._read_at < _READ:
+            began, subscriptions = time.monotonic(), [one.subscription for one in self._unmeasured(broker)]
+            try:
+                async with asyncio.timeout(_LONGEST):
+                    queues = await Administration.of(self._connections[broker]).queues(subscriptions)
+            except Exception as error:  # an old value would mislead, and health reports an outage
+                logger.debug("broker %r: the backlog cannot be measured: %r", broker, error)
+                queues, began = (), time.monotonic()
+            self._values[broker] = {(one.name, one.group): _gauges(one) for one in queues}
+            await asyncio.sleep(max(EVERY, (time.monotonic() - began) / _SHARE))
+
+
+def _measures_itself(one: BuiltSubscriber) -> bool:
+    return one.capabilities.settlement == "positional" or one.source().knows_backlog
+
+
+def _gauges(queue: QueueStatus) -> dict[str, float]:
+    found = {"waiting": queue.waiting, "delayed": queue.delayed, "oldest_seconds": queue.oldest}
+    return {name: value for name, value in found.items() if value is not None}

@@ -1,0 +1,42 @@
+"""The backlog of a queue is measured while the metrics are read, and only then."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from streamfw import App, subscriber
+from streamfw.administration import Administration
+from tests.helpers import eventually
+
+
+async def test_the_backlog_is_measured_once_for_many_readings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("streamfw.app.backlogs.EVERY", 3600.0)
+    begun, go_on, calls = asyncio.Event(), asyncio.Event(), []
+
+    @subscriber("orders", prefetch=1)
+    async def ship(order: int) -> None:
+        begun.set()
+        await go_on.wait()
+
+    def gauges() -> dict[str, object]:
+        return {one.name.removeprefix("streamfw_source_"): one.value for one in app.metrics()}
+
+    async with App(ship, broker=f"sqlite:///{tmp_path}/a.db").running() as app:
+        administration = Administration.of(app.connection())
+        queues = administration.queues
+        monkeypatch.setattr(administration, "queues", lambda of: calls.append(of) or queues(of))  # type: ignore[func-returns-value]
+        await app.publish_many("orders", range(30))
+        await app.publish("orders", 1, delay=3600)
+        await begun.wait()
+        assert app.health().ok
+        assert not calls
+        await eventually(lambda: "waiting" in gauges())
+        found = gauges()
+        go_on.set()
+    assert len(calls) == 1
+    assert found["waiting"] in (28, 29, 30)
+    assert found["delayed"] == 1
+    assert found["oldest_seconds"]
