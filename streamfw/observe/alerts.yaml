@@ -13,8 +13,19 @@ groups:
           summary: "No process of {{ $labels.job }} reports a subscriber of {{ $labels.name }}"
           description: "It ran within the last hour. Check that the processes run and that they are scraped."
 
+      - alert: StreamfwBrokerAway
+        # While it is away, the rules about its subscribers and publishes are silent.
+        expr: group by (job, broker) (streamfw_subscriber_state{state="away"})
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "A process of {{ $labels.job }} cannot reach the broker {{ $labels.broker }}"
+          description: "It keeps trying, and its health and log have the error. Check the server and the network."
+
       - alert: StreamfwSourceDown
-        expr: min by (job, broker, name, group) (streamfw_source_live) == 0
+        expr: |
+          min by (job, broker, name, group) (streamfw_source_live) == 0
+          unless on (job, broker) streamfw_subscriber_state{state="away"}
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -27,6 +38,7 @@ groups:
             and increase(streamfw_messages_acknowledged_total[10m])
               + increase(streamfw_messages_dead_lettered_total[10m])
               + increase(streamfw_messages_dropped_total[10m]) == 0)
+          unless on (job, broker) streamfw_subscriber_state{state="away"}
         for: 10m
         labels: {severity: critical}
         annotations:
@@ -34,7 +46,9 @@ groups:
           description: "A handler hangs, or a message is retried without end. Set timeout= and attempts=."
 
       - alert: StreamfwPublishesFail
-        expr: sum by (job, broker) (increase(streamfw_publish_errors_total[5m])) > 0
+        expr: |
+          sum by (job, broker) (increase(streamfw_publish_errors_total[5m])) > 0
+          unless on (job, broker) streamfw_subscriber_state{state="away"}
         for: 6m
         labels: {severity: critical}
         annotations:
@@ -49,6 +63,31 @@ groups:
           summary: "The component {{ $labels.component }} of {{ $labels.job }} does not work"
           description: "The app's health has the reason."
 
+      # These look back two minutes, because each attempt changes the state for a moment.
+      - alert: StreamfwKeyHeld
+        expr: group by (job, broker, name, group) (max_over_time(streamfw_subscriber_state{state="held"}[2m]))
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A failing message of {{ $labels.name }} in {{ $labels.job }} holds back the later ones of its key"
+          description: "`streamfw status` names the key, the message and its error. More workers do not help."
+
+      - alert: StreamfwRetriesLast
+        expr: group by (job, broker, name, group) (max_over_time(streamfw_subscriber_state{state="retrying"}[2m]))
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Messages of {{ $labels.name }} in {{ $labels.job }} keep waiting for retries"
+          description: "`streamfw status` names a message and its error. Mend the cause, or set attempts=."
+
+      - alert: StreamfwHandlerOverdue
+        expr: group by (job, broker, name, group) (max_over_time(streamfw_subscriber_state{state="overdue"}[2m]))
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A handler of {{ $labels.name }} in {{ $labels.job }} runs beyond its timeout and cannot be cancelled"
+          description: "The app's health names the message. Set a timeout in the client that it calls, and restart it."
+
       - alert: StreamfwBacklogOld
         # Every process reports the same age.
         expr: max by (job, broker, name, group) (streamfw_source_oldest_seconds) > 300
@@ -56,6 +95,17 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Messages of {{ $labels.name }} wait more than 5 minutes for the group {{ $labels.group }}"
+          description: "Look at `streamfw status`. Add workers or processes, or find the slow handler."
+
+      - alert: StreamfwBacklogGrows
+        # For queues whose age is unknown.
+        expr: |
+          max by (job, broker, name, group) (streamfw_source_waiting unless streamfw_source_oldest_seconds) > 1000
+          >= max by (job, broker, name, group) (streamfw_source_waiting offset 10m)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Over 1,000 messages of {{ $labels.name }} wait for the group {{ $labels.group }}, and it does not catch up"
           description: "Look at `streamfw status`. Add workers or processes, or find the slow handler."
 
       - alert: StreamfwLagGrows

@@ -31,12 +31,31 @@ RESTART = "5x65 0x4"  # a counter of a process that was replaced
 BLIP = "0x67 1x2"  # a counter with one recent event
 BUSY = {"messages_in_flight": ["3x70"], "messages_dead_lettered_total": ["0x70"], "messages_dropped_total": ["0x70"]}
 ACKED = {"messages_acknowledged_total": ["0+100x70"]}
+OUTAGE = {
+    **BUSY,
+    "source_live": ["0x70"],
+    "messages_acknowledged_total": ["9x70"],
+    "publish_errors_total": ["0+1x70"],
+}
 GIB = 1024**3
 
-# An alert, whether it fires, and the values of metrics in each process. No other alert may fire.
+# An alert, whether it fires, and the values of metrics in each process. No other alert may fire. A state
+# stands behind the name of its metric.
 CASES = [
     ("SubscriberGone", True, {"subscriber_paused": ["0x55 stale", "0x55 stale"]}),
     ("SubscriberGone", False, {"subscriber_paused": ["0x55 stale", "_x57 0x13"]}),  # a deployment
+    ("BrokerAway", True, {"subscriber_state away": ["1x70"] * 2, **OUTAGE}),
+    ("BrokerAway", False, {"subscriber_state away": ["_x69 1"]}),
+    ("KeyHeld", True, {"subscriber_state held": ["1x62 stale 1x6", "1x9 stale"]}),  # an attempt in between
+    ("KeyHeld", False, {"subscriber_state held": ["1x60 stale"], "subscriber_state busy": ["1x70"]}),
+    ("RetriesLast", True, {"subscriber_state retrying": ["1x70"]}),
+    ("RetriesLast", False, {"subscriber_state retrying": ["_x60 1x10"]}),
+    ("HandlerOverdue", True, {"subscriber_state overdue": ["_x60 1x10"]}),
+    ("HandlerOverdue", False, {"subscriber_state overdue": ["_x68 1x2"]}),
+    ("BacklogGrows", True, {"source_waiting": ["1000+5x70"] * 2}),
+    ("BacklogGrows", False, {"source_waiting": ["600x70"] * 2}),
+    ("BacklogGrows", False, {"source_waiting": ["90000-1000x70"]}),
+    ("BacklogGrows", False, {"source_waiting": ["5000x70"], "source_oldest_seconds": ["9x70"]}),
     ("SourceDown", True, {"source_live": ["1x70", "1x65 0x4"]}),
     ("SourceDown", False, {"source_live": ["1x68 0 0"]}),
     ("SubscriberStuck", True, {**BUSY, "messages_acknowledged_total": ["0+5x40 200x29"]}),
@@ -135,12 +154,13 @@ async def exported(server):
 
 def promtool_test(name, fires, values, labels):
     rule, series = RULES[name], []
-    for metric, processes in values.items():
+    for key, processes in values.items():
+        metric, _, state = key.partition(" ")
         for worker, samples in enumerate(processes):
-            own = {**labels[metric], "job": "shop", "worker": worker}
+            own = {**labels[metric], "job": "shop", "worker": worker} | ({"state": state} if state else {})
             selector = ",".join(f'{label}="{value}"' for label, value in own.items())
             series.append({"series": f"streamfw_{metric}{{{selector}}}", "values": samples})
-    available = {**labels[next(iter(values))], "job": "shop"}
+    available = {**labels[next(iter(values)).partition(" ")[0]], "job": "shop"}
     kept = {label: available[label] for label in re.search(r"by \((.*?)\)", rule["expr"])[1].split(", ")}
     texts = {
         key: re.sub(r"{{ \$labels\.(\w+) }}", lambda label: kept[label[1]], text)
