@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import UTC, datetime
 from typing import Annotated
 
 import typer
 
-from streamfw.administration import Administration
+from streamfw.administration import Administration, Retrying, RetryingMessage
 from streamfw.broker import Connection, Subscription
 from streamfw.errors import Unsupported
 from streamfw.message import Message
@@ -32,21 +33,37 @@ def peek(
     limit: Annotated[int, typer.Option(min=1, help="How many, the oldest first.")] = 10,
     json: AsJson = False,
 ) -> None:
-    """Show waiting messages: id, key, headers and body. They stay where they are."""
+    """Show waiting messages: id, key, headers and body. They stay where they are.
+
+    Messages that wait for a retry come first, with their next attempt, its time, and their last error.
+    """
     place = place_of(name, broker, app)
     not_memory(place.broker, f"{name!r} is empty on")
 
     async def look(connection: Connection) -> Sequence[Message]:
-        return await Administration.of(connection).peek(await group_at(connection, place, name, group), limit)
+        subscription = await group_at(connection, place, name, group)
+        retries: Sequence[Message] = ()
+        if isinstance(connection, Retrying) and subscription.group:
+            retries = await connection.retries(subscription, limit)
+        waiting = await Administration.of(connection).peek(subscription, limit)
+        retried = {one.message_id for one in retries}
+        return [*retries, *(one for one in waiting if one.message_id not in retried)][:limit]
 
     found = on_broker(place.broker, look)
     if json:
-        say_json(as_records(found))
+        say_json([record | _of_retry(one) for one, record in zip(found, as_records(found), strict=True)])
         return
     for message in found:
-        show_message(message, [("published", time_of(message))])
+        show_message(message, [("published", time_of(message)), *((n, str(v)) for n, v in _of_retry(message).items())])
     if not found:
         say(f"Nothing waits at {one_line(name)}.")
+
+
+def _of_retry(message: Message) -> dict[str, str | int]:
+    if not isinstance(message, RetryingMessage):
+        return {}
+    due = datetime.fromtimestamp(min(max(message.due, 0.0), 2.0**35), UTC)  # a pause may be longer than any date
+    return {"attempt": message.attempt, "due": due.isoformat(timespec="seconds"), "error": message.error}
 
 
 async def group_at(connection: Connection, place: Place, name: str, group: str | None) -> Subscription:

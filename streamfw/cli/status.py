@@ -2,13 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import sys
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Annotated, TypeVar
 
-from streamfw.administration import Administration
-from streamfw.broker import Connection
+import msgspec
+import typer
+
+from streamfw.administration import Administration, Retrying, RetryingMessage
+from streamfw.broker import Connection, Subscription
+from streamfw.config.brokers import missing_package
+from streamfw.config.reading import read
 from streamfw.errors import Unsupported
+from streamfw.http.activity import SubscriberActivity
 from streamfw.observe.depths import Depth, read_depths
+from streamfw.observe.diagnosis import State, gravest, of_queue
 from streamfw.util.printable import one_line
 
 from .advice import proposed
@@ -32,37 +42,91 @@ from .output import (
 
 __all__ = ["Depth", "depths_of", "status"]
 
+T = TypeVar("T")
+_RETRIES = 100  # that are read for each group
 _FORGOTTEN = 7 * 86400.0  # seconds after which nobody seems to need a group any more
 
 
+class Queue(Depth, frozen=True, kw_only=True):
+    """A queue with the state of its group. `reason` explains it. Both are None without a group."""
+
+    state: State | None = None
+    reason: str | None = None
+
+
 @reporting
-def status(broker: BrokerUrl = None, app: AppOption = None, json: AsJson = False) -> None:
+def status(
+    broker: BrokerUrl = None,
+    app: AppOption = None,
+    json: AsJson = False,
+    process: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="[HOST:]PORT", help="The --http address of a running app, for its states; may be repeated."
+        ),
+    ] = None,
+) -> None:
     """Show what waits at each name: for which group, since when, what is in work, who consumes, and dead letters.
 
-    With --app, only the names of that app. RabbitMQ needs it, because it does not list its queues.
+    Each group has a state with its reason. Only a process knows busy workers, limits and overdue handlers.
+
+    With --app, only the names of that app, and those that no group reads. RabbitMQ needs it, because it does not list
+    its queues.
     """
-    found = depths_of(broker, app)
+    live = [one for address in process or () for one in _subscribers_at(address)]
+    found = [queue for place in places_of(broker, app) for queue in _ask(place, app, partial(_queues, live=live))]
     if not needs_table(found, json, "There are no queues yet."):
         return
     several = len({one.broker for one in found}) > 1
     _show([one for one in found if not one.dead_letters], "Queues", several)
     _show([one for one in found if one.dead_letters], "Dead letters", several)
+    for one in found:
+        if one.state not in (None, "idle", "working") and (one.state != "stopped" or one.waiting):
+            say(one_line(f"{one.name}, group {one.group}: {one.state}: {one.reason}"), "yellow")
     _show_unread(found)
 
 
 def depths_of(url: str | None, app: str | None) -> list[Depth]:
     """Return the status of the queues of all brokers that the options name."""
-    return [depth for place in places_of(url, app) for depth in _depths(place, app)]
+    return [depth for place in places_of(url, app) for depth in _ask(place, app, read_depths)]
 
 
-def _depths(place: Place, app: str | None) -> list[Depth]:
-    broker = not_memory(place.broker, "nothing waits on")
-
-    async def ask(connection: Connection) -> list[Depth]:
-        return await read_depths(connection, place, only_subscribed=app is not None)
-
+def _subscribers_at(address: str) -> list[SubscriberActivity]:
     try:
-        return on_broker(broker, ask)
+        from streamfw.dashboard.processes import Port
+    except ImportError as error:
+        raise CommandError(f"--process needs {missing_package(error, 'dashboard')}") from error
+    port = Port(address, read()[0].http_token)
+    try:
+        return [one for report in asyncio.run(port.reports()) for one in report.activity.subscribers]
+    except (OSError, CommandError) as error:
+        why = str(error) or "it does not answer"
+        raise CommandError(f"--process {port.name}: {why}; name the --http address of a running app") from None
+
+
+async def _queues(
+    connection: Connection, place: Place, of_app: bool, live: Sequence[SubscriberActivity]
+) -> list[Queue]:
+    known = {(one.name, one.group): one for one in place.subscriptions}
+    here = [one for one in live if not of_app or one.broker == place.broker_name]
+    found = []
+    for depth in await read_depths(connection, place, of_app):
+        key, facts = (depth.name, depth.group), msgspec.structs.asdict(depth)
+        if depth.group:
+            retries: Sequence[RetryingMessage] = ()
+            if isinstance(connection, Retrying):
+                retries = await connection.retries(known.get(key) or Subscription(*key), _RETRIES)
+            of_processes = [one.diagnosis for one in here if (one.name, one.group) == key and one.diagnosis]
+            diagnosis = gravest([*of_processes, of_queue(depth, retries, more=len(retries) >= _RETRIES)])
+            facts |= {"state": diagnosis.state, "reason": diagnosis.reason}
+        found.append(Queue(**facts))
+    return found
+
+
+def _ask(place: Place, app: str | None, ask: Callable[[Connection, Place, bool], Awaitable[list[T]]]) -> list[T]:
+    broker = not_memory(place.broker, "nothing waits on")
+    try:
+        return on_broker(broker, lambda connection: ask(connection, place, app is not None))
     except Unsupported as error:
         why = f"{broker.describe()}: {error}"
         if app is None:
@@ -72,23 +136,25 @@ def _depths(place: Place, app: str | None) -> list[Depth]:
         return []
 
 
-def _show(found: Sequence[Depth], title: str, several: bool) -> None:
+def _show(found: Sequence[Queue], title: str, several: bool) -> None:
     if not found:
         return
     numbers = ("waiting", "delayed", "in work", "oldest", "consumers")
-    shown = table("name", "group", *numbers, *(("broker",) if several else ()), title=title, right=numbers)
+    states = any(one.state for one in found)
+    more = (*(("state",) if states else ()), *(("broker",) if several else ()))
+    shown = table("name", "group", *numbers, *more, title=title, right=numbers)
     for one in found:
         oldest = "" if one.oldest is None else age(one.oldest)
         counts = (one.waiting, one.delayed, one.in_work)
         group = f"{one.group} (paused)" if one.paused else one.group
         cells = [one.name, group or "(none yet)", *map(number, counts), oldest, number(one.consumers)]
-        shown.add_row(*map(cell, [*cells, *([one.broker] if several else [])]))
+        shown.add_row(*map(cell, [*cells, *([one.state or ""] if states else []), *([one.broker] if several else [])]))
     console().print(shown)
 
 
 def _show_unread(found: Sequence[Depth]) -> None:
     """Tell which messages no group reads. The name may be misspelt."""
-    read = sorted({one.name for one in found if one.group})
+    names = sorted({one.name for one in found if one.group})
     for one in found:
         if one.group and (one.unread or 0.0) > _FORGOTTEN and not one.consumers:
             name, group = one_line(one.name), one_line(one.group)
@@ -101,7 +167,7 @@ def _show_unread(found: Sequence[Depth]) -> None:
         if not one.group and not one.dead_letters:
             count = (one.waiting or 0) + (one.delayed or 0)
             say(
-                f"No group reads {one_line(one.name)} ({counted(count, 'message')}).{meant(one.name, read)} "
+                f"No group reads {one_line(one.name)} ({counted(count, 'message')}).{meant(one.name, names)} "
                 f"`{proposed('forget', one_line(one.name))}` discards what waits there.",
                 "yellow",
             )

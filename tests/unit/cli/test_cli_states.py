@@ -1,0 +1,50 @@
+"""``status`` and ``peek`` name a failing message, beside a real process."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.unit.cli_rig import starting
+from tests.unit.http.test_http import port_of
+from tests.unit.kept_broker import runner
+
+SHOP = """
+import asyncio
+from streamfw import App, Backoff, subscriber
+
+@subscriber("orders", ordered_by="key", backoff=Backoff(first=3600, max=3600))
+async def ship(order: int) -> None:
+    raise KeyError("tea")
+
+@subscriber("bills")
+async def bill(order: int) -> None:
+    await asyncio.Event().wait()
+
+async def lifespan(app):
+    await app.publish("orders", 1, key="anna", message_id="first")
+    await app.publish_many("bills", [1, 2])
+    yield
+
+app = App(ship, bill, broker="sqlite:///shop.db", lifespan=lifespan, drain_timeout=0)
+"""
+
+
+def test_a_held_key_and_busy_workers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "300")
+    run, broker = runner(), ("--broker", f"sqlite:///{tmp_path}/shop.db")
+    (tmp_path / "shop.py").write_text(SHOP)
+    with starting(tmp_path) as start:
+        running = start("shop:app", "--http", "127.0.0.1:0")
+        running.until_said("KeyError")
+        live = ("status", *broker, "--process", port_of(running))
+        running.until(lambda: [one["state"] for one in json.loads(run(*live, "--json")[1])] == ["busy", "held"], "both")
+        out = run(*live)[1]
+        assert "orders, group default: held: key 'anna' waits for a retry; message first gets attempt 2 in " in out
+        assert "its last error: KeyError: 'tea'" in out
+        assert running.end() == 0
+    code, _, error = run(*live)
+    assert code == 1
+    assert "name the --http address of a running app" in error
