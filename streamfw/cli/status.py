@@ -70,7 +70,7 @@ def status(
 
     Each group has a state with its reason. Only a process knows busy workers, limits and overdue handlers.
 
-    With --app, only the names of that app, and those that no group reads. RabbitMQ needs it, because it does not list
+    With --app, only the names of that app, and those that look misspelt. RabbitMQ needs it, because it does not list
     its queues.
     """
     live = [one for address in process or () for one in _subscribers_at(address)]

@@ -36,7 +36,7 @@ class Depth(QueueStatus, frozen=True, kw_only=True):
 
 async def read_depths(connection: Connection, place: Place, only_subscribed: bool) -> list[Depth]:
     """Return the status of a broker's queues, or only of those of the app: its subscriptions, their dead letters, its
-    outbox, and what waits for a first group. That is also a name that the app does not declare, which may be misspelt.
+    outbox, and what waits for a first group at its names, or at a name that looks like a misspelling of a known one.
 
     Raises `BrokerError`, and `Unsupported` if the broker cannot list them.
     """
@@ -46,7 +46,9 @@ async def read_depths(connection: Connection, place: Place, only_subscribed: boo
     # Their relay may be in another app. Those that were handed over end in `.to-DIGEST`.
     outboxes = [one for one in found if one.name.partition(".to-")[0] in place.outboxes and not _ends_as_dead(one)]
     mine |= {(one.name, one.group) for one in outboxes}
-    mine |= {(one.name, "") for one in found if _may_be_misspelt(one, place, found)}
+    known = {name for name, _ in mine} | {one.name for one in found if one.group}
+    unread = [one.name for one in found if not one.group and not _ends_as_dead(one)]
+    mine |= {(name, "") for name in unread if difflib.get_close_matches(name, known, 1, 0.7)}
     dead = {one.dead_letter for one in place.subscriptions}
     broker = place.broker.describe()
     return [
@@ -54,15 +56,6 @@ async def read_depths(connection: Connection, place: Place, only_subscribed: boo
         for one in found
         if (not only_subscribed or (one.name, one.group) in mine or one.name in dead) and not _is_left_over(one)
     ]
-
-
-def _may_be_misspelt(one: QueueStatus, place: Place, found: Sequence[QueueStatus]) -> bool:
-    """On a log, topics without a group are common, so only those count whose name is close to one that is read."""
-    if one.group or _ends_as_dead(one):
-        return False
-    if place.broker.capabilities.settlement != "positional":
-        return True
-    return bool(difflib.get_close_matches(one.name, [other.name for other in found if other.group], 1, 0.8))
 
 
 def _ends_as_dead(one: QueueStatus) -> bool:

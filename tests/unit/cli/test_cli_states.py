@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -48,3 +49,9 @@ def test_a_held_key_and_busy_workers(tmp_path: Path, monkeypatch: pytest.MonkeyP
     code, _, error = run(*live)
     assert code == 1
     assert "name the --http address of a running app" in error
+    assert "held: key 'anna'" in run("status", *broker)[1], "the broker has stored it"
+    (retry,) = json.loads(run("peek", "orders", *broker, "--json")[1])
+    assert (retry["id"], retry["attempt"], retry["body"]) == ("first", 2, "1")
+    assert retry["error"].startswith("KeyError: 'tea'")
+    assert datetime.fromisoformat(retry["due"]) > datetime.now(UTC)
+    assert retry["due"] in run("peek", "orders", *broker)[1]
