@@ -50,7 +50,8 @@ class Site:
         root = quote(request.scope.get("root_path", "").rstrip("/"))
         if root or not self.access.remote:
             return root
-        return "." + "/.." * (request.scope["path"].count("/") - 1)
+        path: str = request.scope["path"]
+        return "." + "/.." * (path.count("/") - 1)
 
     def seconds_shown(self, request: Request, now: float) -> float:
         """Return the length of the time axis that the charts of a page share."""

@@ -62,8 +62,11 @@ def _owner(file: str) -> Literal["streamfw", "python", "package", "app"]:
 @lru_cache(maxsize=1024)
 def _relative(file: str) -> str:
     """Return a file's name below its entry of `sys.path`, which is the same on every machine."""
-    roots = [root for entry in sys.path if file.startswith(root := os.path.join(os.path.abspath(entry), ""))]
-    return file.removeprefix(max(roots, key=len, default=""))
+    try:
+        roots = [os.path.join(os.path.abspath(entry), "") for entry in sys.path]
+    except (OSError, TypeError):  # a deployment has removed the working directory, or an entry is no path
+        return file
+    return file.removeprefix(max(filter(file.startswith, roots), key=len, default=""))
 
 
 def _notes(error: BaseException) -> list[str]:

@@ -117,6 +117,14 @@ def test_the_place_of_an_installed_app_is_in_its_package(tmp_path, monkeypatch):
     assert place_of(error.with_traceback(error.__traceback__.tb_next)) == "shop/orders.py:1 in ship"
 
 
+def test_a_failure_has_its_place_after_the_working_directory_was_removed(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend("")
+    (gone := tmp_path / "release").mkdir()
+    monkeypatch.chdir(gone)
+    gone.rmdir()
+    assert place_of(caught(exec, compile("1 / 0", f"{gone}/shop.py", "exec"))) == f"{gone}/shop.py:1 in <module>"
+
+
 def test_a_letter_has_causes_and_no_passwords():
     cause = caught(throw, OSError("postgres://me:hunter2@db/shop is away"))
     outcome = Policy(1).outcome(MESSAGE, caught(throw, ValueError({"password": "hunter2"}), cause))
