@@ -13,7 +13,7 @@ from streamfw.broker import Broker, Capabilities, Connection, Subscription
 from streamfw.brokerkit.addresses import address
 from streamfw.brokerkit.secrets import Password
 from streamfw_rabbit.publish.routing import REPLY_TO
-from streamfw_rabbit.stream.stream import Stream, capabilities_of_stream
+from streamfw_rabbit.stream.stream import Stream, capabilities_of_stream, has_notes
 from streamfw_rabbit.topology.declarations import group_queue, retries
 from streamfw_rabbit.topology.queue import RabbitQueue
 
@@ -77,6 +77,7 @@ class RabbitBroker(Broker):
         delay=_RUNG,
         ordered_by=frozenset({"key", "partition"}),
         priorities_option="priorities",
+        attempts="durable",
         replies=True,
         kept=False,
         max_body=16 * 1024 * 1024,
@@ -119,21 +120,24 @@ class RabbitBroker(Broker):
             max_body=settings.max_body,
             priorities=settings.priorities > 0,
             delay=_RUNG if settings.declare == "declare" else None,
+            attempts="durable" if settings.declare == "declare" else "process",
         )
 
     def capabilities_of(self, subscription: Subscription) -> Capabilities:
-        """See `Broker.capabilities_of`. The server waits for long pauses if retry queues can be declared. Priorities
-        depend on the queue. A stream is a log."""
+        """See `Broker.capabilities_of`. The server waits for long pauses, and has the notes of attempts, if retry
+        queues can be declared. Priorities depend on the queue. A stream is a log."""
         source = subscription.source
         if isinstance(source, Stream):
-            return capabilities_of_stream(self.capabilities)
+            return capabilities_of_stream(self.capabilities, has_notes(subscription, source, self._settings))
         if source is not None and not isinstance(source, RabbitQueue):
             return self.capabilities  # refused in `mistakes`
         # An unsupported order is refused with its reason in `mistakes`.
         ordered = subscription.ordered_by is not None or may_order(source, self._settings)
+        has_own_queues = retries(subscription, self._settings)
         return msgspec.structs.replace(
             self.capabilities,
-            retry=retries(subscription, self._settings),
+            retry=has_own_queues,
+            attempts="durable" if has_own_queues else "process",
             # Only one process at a time handles an ordered subscription.
             limits=frozenset({"group", "key"} if subscription.ordered_by is not None else ()),
             ordered_by=self.capabilities.ordered_by if ordered else frozenset(),

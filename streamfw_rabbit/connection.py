@@ -84,7 +84,7 @@ class RabbitConnection(Administration, Connection):
 
     def _source(self, subscription: Subscription) -> RabbitSource | StreamSource:
         if isinstance(subscription.source, Stream):
-            return StreamSource(subscription, subscription.source, self.settings, self.consuming)
+            return StreamSource(subscription, subscription.source, self.settings, self.consuming, self.publisher)
         plan = topology.plan_of(subscription, self.settings)
         retries = topology.retries(subscription, self.settings)
         return RabbitSource(subscription, plan, self.settings, self.consuming, self.publisher, retries)

@@ -60,7 +60,7 @@ class Facts(NamedTuple):
 
     @property
     def one_position(self) -> bool:
-        """The group stores one position, and nothing about single messages."""
+        """The group stores one position."""
         return self.reads("Stream", "LogSource")
 
     @property
@@ -108,9 +108,21 @@ EXCEPTIONS: Final = (
     ),
     Exemption(
         ("no repeats", "pause lasts", "count lasts"),
-        lambda it: it.one_position,
+        lambda it: it.reads("LogSource"),
         "the group stores one position, so after a stop a waiting retry comes at once, as attempt 1, and what "
         "finished behind it is repeated",
+    ),
+    Exemption(
+        ("no repeats",),
+        lambda it: it.reads("Stream"),
+        "the group stores one position, so a stop repeats what finished behind an unfinished message",
+    ),
+    Exemption(
+        ("pause lasts", "count lasts", "crash counts", "killer ends"),
+        lambda it: it.broker == "amqp" and it.can.attempts == "process",
+        "no queue for notes is declared, so after a stop a retry comes at once, as attempt 1, and only the server's "
+        "delivery limit ends a message that kills its process, with the others in that process",
+        where="RabbitMQ without declarations, with `retry=False`, or on a temporary queue",
     ),
     Exemption(
         ("crash counts", "killer ends"),
@@ -119,8 +131,8 @@ EXCEPTIONS: Final = (
     ),
     Exemption(
         ("crash counts",),
-        lambda it: it.consumer_group,
-        "the first crash is not counted, because that would cost a commit per message",
+        lambda it: it.consumer_group or it.broker == "amqp",
+        "the first crash is not counted, because that would cost a write per message",
     ),
     Exemption(
         ("pause lasts",),

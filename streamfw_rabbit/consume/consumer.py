@@ -10,8 +10,9 @@ Theory of operation
     quarter of the server's timeout. A fast handler has a prefetch of a thousand after three steps. The prefetch also
     never exceeds the subscription's byte limit, estimated from the average body.
 
-    If the pace drops, messages that have waited for almost half of the server's timeout go back, with everything that
-    came after them. The consumer pauses until the workers have room, and then begins again with a small prefetch.
+    If the pace drops, messages go back when another process could begin them (see `congestion`), or when they have
+    waited for almost half of the server's timeout. The consumer pauses until the workers have room, and then begins
+    again with a small prefetch. Messages that wait for a retry or a limit have places beyond the prefetch.
 
     AMQP applies a new prefetch only to consumers that start later. (There is also a prefetch for the whole channel, but
     not for quorum queues.) So the consumer is cancelled and another one starts on the same channel. Deliveries stay
@@ -26,7 +27,7 @@ Theory of operation
     For the same reason the prefetch is fixed where the queue would do something else in between: serve the next
     consumer in an order, or delete itself after its last consumer. There it stays small, and gets smaller on the next
     channel if the server's timeout was exceeded. If bodies turn out too large for it, the channel is replaced as soon
-    as no handler is running, and all deliveries return together and in order.
+    as no handler is running, and all deliveries return together and in order. The same happens for a larger prefetch.
 
     A consumer's prefetch counts only its own deliveries. So to reduce the total, the next consumer starts when enough
     of the earlier deliveries are settled.
@@ -37,7 +38,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final
 
 from streamfw.broker import Subscription
@@ -115,6 +116,10 @@ class Window:
         self._pace = 0.0  # messages settled per second
         self._settled, self._since = 0, 0.0  # start of the current measurement
         self._rests_until = float("-inf")
+        self.waiting = 0
+        """How many messages wait in the process for a retry or a limit."""
+        self.agreed = 0
+        """The larger prefetch that all consumers of an ordered queue use; see `congestion`."""
 
     def saw(self, size: int) -> None:
         """Note the size of a received body, in bytes."""
@@ -124,12 +129,12 @@ class Window:
     def fitting(self) -> int:
         """Return how many bodies fit into the byte limit. At least two, so that one can be fetched while another is
         handled."""
-        return max(2, int(self._max_bytes / self._average)) if self._average else self.most
+        return max(2, int(self._max_bytes / self._average)) if self._average else _MOST
 
     def begin(self) -> None:
         """Note that a new channel begins."""
         if self.renews:
-            self.size = min(self._whole, self.fitting)
+            self.size = min(max(self._whole, self.agreed), self.fitting)
 
     @property
     def excess(self) -> float:
@@ -143,18 +148,24 @@ class Window:
         self._measure(settled, now)
         if self.fixed or now < self._rests_until:
             return self.size
-        limit = min(self.most, self.fitting)
+        limit = min(self.most + self.waiting, self.fitting, _MOST)
         if self.size > limit + limit // 2:
             return limit
         enough = min(limit, self.size * _GROWTH, int(self._pace * self._ahead))
         worth = enough >= 2 * self.size or enough == limit
         return max(self.size, enough) if empty and worth else self.size
 
-    def beside(self, retries: int) -> int:
-        """Return a prefetch that leaves room for the workers beside so many retries in this process."""
-        if self.fixed or retries + self._least <= self.size:
+    def beside(self, waiting: int) -> int:
+        """Return a prefetch that leaves room for the workers beside so many waiting messages."""
+        self.waiting = waiting
+        if self.fixed or waiting + self._least <= self.size:
             return self.size
-        return max(self.size, min(self.most, self.fitting, 2 * retries + self._least))
+        return max(self.size, min(self.most + waiting, self.fitting, _MOST, 2 * waiting + self._least))
+
+    def wider(self, ready: int, held: int) -> int:
+        """Return the prefetch for the next channel, if a waiting key fills this one and `ready` messages are behind it.
+        `held`: how many messages may wait."""
+        return min(max(4 * self.size, 2 * (self.size + ready)), held + self._whole, self.fitting, _MOST)
 
     def _measure(self, settled: int, now: float) -> None:
         count = settled - self._settled
@@ -181,7 +192,7 @@ class Consumer:
     """The consumer of a queue on a channel.
 
     - `holding`: nothing may be acknowledged now. `go_on` is called when that is over.
-    - `paused`: call `resume` after each acknowledgement.
+    - `paused`: call `resume` after each acknowledgement. `occupied`: it stays paused, because no worker is free.
     - `last`: returns the last received tag. `untold`: returns how many tags between two are not acknowledged.
     """
 
@@ -203,7 +214,7 @@ class Consumer:
         self._resizing: asyncio.Task[None] | None = None
         self._ended = False
         self.holding = False
-        self.paused = False
+        self.paused = self.occupied = False
 
     async def begin(self, prefetch: int | None = None) -> None:
         """Start the consumer. Returns after the server's ConsumeOk. `prefetch`: instead of the window's. Raises a
@@ -231,23 +242,28 @@ class Consumer:
         if wanted != window.size or (self._prefetch < wanted and self._prefetch < wanted - self._older()):
             self._start(self._resize(wanted))
 
-    def make_room(self, retries: int) -> None:
-        """Raise the prefetch if it is used up, and retries that wait in this process keep other messages out."""
-        wanted = self._window.beside(retries)
-        if wanted > self._window.size and not self.busy and not self.paused and self._is_full():
+    def make_room(self, waiting: int) -> None:
+        """Raise the prefetch if it is used up, and messages that wait in this process keep others out."""
+        wanted = self._window.beside(waiting)
+        if self.busy:
+            return
+        if self.paused:
+            self._window.size = wanted
+            self.resume()
+        elif wanted > self._window.size and self._is_full():
             self._start(self._resize(wanted))
 
     def _is_full(self) -> bool:
         return self._untold(self._before + 1, self._last()) >= self._prefetch
 
-    def shrink(self, then: Callable[[], None]) -> None:
+    def shrink(self, then: Callable[[], Awaitable[None]]) -> None:
         """Stop deliveries, call `then`, and start again with the smallest prefetch when there is room. Not allowed
         while `busy`."""
         self._start(self._shrink(then))
 
     def resume(self) -> None:
         """Check whether to start again, after an acknowledgement."""
-        if self.paused and not self.busy and (room := self._room()) > 0:
+        if self.paused and not self.busy and not self.occupied and (room := self._room()) > 0:
             self.paused = False
             self._start(self.begin(room))
 
@@ -286,7 +302,7 @@ class Consumer:
         else:
             self.paused = True
 
-    async def _shrink(self, then: Callable[[], None]) -> None:
+    async def _shrink(self, then: Callable[[], Awaitable[None]]) -> None:
         self.holding = True
         await self._all_out()  # this may change the order, but the waiting messages are more important
         if self._ended:
@@ -295,7 +311,7 @@ class Consumer:
         await self._end()
         self.holding = False
         self.paused = True
-        then()
+        await then()
 
     async def _end(self) -> None:
         tag, self._tag = self._tag, ""

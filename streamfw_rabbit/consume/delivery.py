@@ -8,11 +8,11 @@ from typing import TypeAlias
 from streamfw.broker import Delivery, Order
 from streamfw.message import REPLY_TO, Headers
 from streamfw_rabbit.amqp.channel import FieldValue, Properties, RawDelivery
-from streamfw_rabbit.amqp.message_headers import ATTEMPT, FROM, LEFT, key_of, malformed, visible_headers
+from streamfw_rabbit.amqp.message_headers import ATTEMPT, FROM, LEFT, key_of, malformed, times_returned, visible_headers
 from streamfw_rabbit.topology.queue import KeyFrom
 from streamfw_rabbit.topology.retry_queues import Ladder
 
-__all__ = ["Make", "RabbitDelivery", "left_of", "maker_of"]
+__all__ = ["Make", "RabbitDelivery", "left_of", "maker_of", "returns_of"]
 
 
 class RabbitDelivery(Delivery, gc=False, kw_only=True):
@@ -104,6 +104,14 @@ def maker_of(name: str, ordered_by: Order | None, queue: str, key: KeyFrom, ladd
         )
 
     return make
+
+
+def returns_of(raw: RawDelivery) -> int:
+    """Return how often a quorum queue has got a message back unsettled. 0 if its headers cannot be read."""
+    try:
+        return times_returned(raw.properties)
+    except ValueError:
+        return 0
 
 
 def _routing_key(raw: RawDelivery, table: Mapping[str, FieldValue]) -> str | None:

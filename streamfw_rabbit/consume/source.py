@@ -12,6 +12,8 @@ Theory of operation
     For a retry after a pause, a copy is published to the retry queues in the background. The message is acknowledged
     when the copy is confirmed. If the channel ends before that, the message comes twice.
 
+    Messages that were delivered before go through `Recovery`, and so do later ones while it has any.
+
     A subscription with an order closes differently. If its consumer were cancelled, the next consumer would start at
     once, and would get messages behind those that are still unsettled here. So the source keeps consuming into its
     inbox until it closes. Then everything returns together, in order.
@@ -21,8 +23,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
+from operator import attrgetter
 from typing import Final
 
 from streamfw.broker import Delivery, Health, Settlement, Source, Subscription
@@ -38,16 +43,18 @@ from streamfw.errors import (
 from streamfw.outcome import ACK, Ack, Drop, Retry
 from streamfw_rabbit.admin.dead_letters import keep_adopting
 from streamfw_rabbit.amqp.channel import Channel, RawDelivery
-from streamfw_rabbit.amqp.message_headers import times_returned
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor, ServerConnection
 from streamfw_rabbit.errors import ChannelGone, Closed
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.settings import LEAST_LIMIT, Settings
 from streamfw_rabbit.topology.declarations import Plan, declare, declared, queue_ladder
 
+from .congestion import Congestion
 from .consumer import Window, may_be_ours, try_on_own_connection
 from .consumer_timeout import LOOKS
-from .delivery import RabbitDelivery, maker_of
+from .delivery import RabbitDelivery, maker_of, returns_of
+from .notebook import Notebook
+from .recovery import Recovery
 from .retry_later import RetryLater
 from .unsettled import UnsettledDeliveries
 
@@ -63,6 +70,8 @@ _RENEWS: Final = 60.0  # seconds between two such changes
 _LINGER: Final = 0.25  # seconds until a quorum queue has certainly got what its channel has read
 _ADOPTS: Final = 2.0  # seconds to finish retries when the source closes
 _SLICE: Final = 1.0  # seconds between two checks whether the source was stopped
+_COMMIT: Final = 2.0  # seconds for the server to get the acknowledgements before a suspect begins
+_REDELIVERED: Final = attrgetter("raw.redelivered")
 
 
 class RabbitSource(Source):
@@ -88,6 +97,21 @@ class RabbitSource(Source):
         limit = plan.arguments.get("x-delivery-limit")
         self._worn = (limit if isinstance(limit, int) else LEAST_LIMIT) // 2
         self._window = Window(plan, subscription, settings.consumer_timeout)
+        self._recovery: Recovery | None = None
+        notebook = None
+        if self._ladder is not None:
+            notebook = Notebook(self._ladder, consuming, publishing)
+            self._recovery = Recovery(
+                subscription,
+                notebook,
+                worn=self._worn if source.type == "quorum" else None,
+                exclusive="x-single-active-consumer" in plan.arguments,
+                commit=self.commit_finished,
+                resume=self._resume,
+            )
+        self._congestion = Congestion(
+            subscription, plan, self._window, consuming, notebook, give_back=self._give_back, wake=self._wake
+        )
         self._held: UnsettledDeliveries | None = None  # deliveries of the current channel
         self._live = False  # whether the server has confirmed the consumer
         self._suspect = False  # a connection ended, perhaps because of this queue
@@ -135,6 +159,7 @@ class RabbitSource(Source):
             self._ladder.forget()  # other parts may have been deleted together with the queue
         if self._plan.exchange is not None and self._plan.declare == "declare":
             self._publishing.learn(self._plan.exchange)
+        await self._congestion.read_agreement()
         channel = await connection.channel(timeout=self._settings.connect_timeout)
         self._window.begin()
         try:
@@ -150,7 +175,7 @@ class RabbitSource(Source):
     async def _consume(self, channel: Channel) -> None:
         timeout = self._settings.consumer_timeout
         self._held = held = UnsettledDeliveries(
-            channel, self._plan, self._window, self._subscription, timeout, self._go_on
+            channel, self._plan, self._window, self._subscription, timeout, self._go_on, self._recovery
         )
         self._why = "the consumer starts"
         channel.on_closed = partial(self._ended, channel)
@@ -199,6 +224,9 @@ class RabbitSource(Source):
         if self._held is not None:
             self._held.end()
         self._held, self._live = None, False
+        self._congestion.end()
+        if self._recovery is not None:
+            self._recovery.drop()
         if self._again is not None:
             self._again.trouble = None  # it referred to lost deliveries
 
@@ -206,6 +234,11 @@ class RabbitSource(Source):
         """Let the pump continue without the deliveries of a closed channel."""
         self._subscription.pump.hold()  # otherwise `release` would not look at the queue
         self._subscription.pump.release(drop=lambda delivery: delivery.channel_id == gone)  # type: ignore[attr-defined]
+
+    def _resume(self) -> None:
+        if not self._stopped:
+            self._subscription.pump.hold()  # `_drop` may have ended the earlier hold
+            self._subscription.pump.release()
 
     def _wake(self) -> None:
         if self._waiter is not None and not self._waiter.done():
@@ -224,14 +257,53 @@ class RabbitSource(Source):
             self._require_open()
             if self._stopped:
                 return ()
-            if found := self._take(limit, max_bytes):
-                if not self._window.renews or self._window.excess < _TOO_MUCH or not await self._renew():
-                    return found
+            if self._congestion.wider and await self._widen():
+                continue
+            found, recovery = self._take(limit, max_bytes), self._recovery
+            if found and self._window.renews and self._window.excess >= _TOO_MUCH and await self._renew():
                 continue  # the messages return with the others
+            if recovery is not None and (recovery.queue or any(map(_REDELIVERED, found))):
+                found = await self._recover(recovery, found, limit)
+                if not found and self._live:
+                    continue
+            if found:
+                return found
             if not self._live:
                 raise BrokerUnavailable(f"{self._plan.where}: {self._why}")
             self._waiter = asyncio.get_running_loop().create_future()
             await self._waiter
+
+    async def _recover(self, recovery: Recovery, found: list[RabbitDelivery], limit: int) -> list[RabbitDelivery]:
+        """Queue all messages that have arrived, and return the next ones that may be delivered."""
+        found += self._take(sys.maxsize, sys.maxsize)
+        if self._held is not None and found:
+            self._note_returns(self._held, max(returns_of(one.raw) for one in found))
+        recovery.add(found, _REDELIVERED)
+        if not recovery.unread:
+            return await recovery.take(limit)
+        if self._congestion.is_behind(await recovery.read()) and not self._stopped:
+            await self.reopen()
+        return []
+
+    def _note_returns(self, held: UnsettledDeliveries, returns: int) -> None:
+        if held.most_returns < self._worn <= returns and self._subscription.ordered_by is not None:
+            log.warning(
+                "%s: messages were returned %d times, by restarts, crashes or timeouts; at the queue's delivery limit "
+                "they become dead letters, even if no handler has begun: let their keys finish before more restarts",
+                self._plan.where,
+                returns,
+            )
+        held.most_returns = max(held.most_returns, returns)
+
+    async def _widen(self) -> bool:
+        """Continue with a larger prefetch on a new channel, if no handler is running."""
+        pump, held = self._subscription.pump, self._held
+        pump.hold()
+        quiet = await pump.quiesce(_QUIET)
+        if await self._congestion.agree(quiet and self._held is held) and not self._stopped:
+            await self.reopen()
+        self._resume()
+        return self._stopped or self._held is not held
 
     async def _renew(self) -> bool:
         """Continue with a smaller prefetch on a new channel, if no handler is running or the limit is far exceeded."""
@@ -256,6 +328,8 @@ class RabbitSource(Source):
             return []
         channel_id = held.channel_id
         taken = [make(raw, channel_id) for raw in held.take(limit, max_bytes, not self._stopped)]
+        if taken and not self._congestion.watching:
+            self._congestion.watch(held)
         if self._again is not None and any(delivery.was_retried for delivery in taken):
             return self._again.without_early(taken)
         return taken
@@ -291,6 +365,8 @@ class RabbitSource(Source):
             if not self._take_back(held, delivery, retry):
                 errors.append(self._stale(delivery))
         held.tell()
+        if self._recovery is not None and self._recovery.noted:
+            self._recovery.settled([one.delivery for one in settlements] + [one for one, _ in retried])
         return errors
 
     def _checked(self, settlements: Sequence[Settlement]) -> list[tuple[RabbitDelivery, Retry]]:
@@ -332,8 +408,18 @@ class RabbitSource(Source):
     def note_attempt(self, delivery: Delivery) -> None:
         """See `Source.note_attempt`."""
         assert isinstance(delivery, RabbitDelivery)
-        if self._live and self._held is not None and delivery.channel_id == self._held.channel_id:
-            self._held.note_retry(delivery.tag)
+        held = self._held
+        if held is None or delivery.channel_id != held.channel_id:
+            return
+        if self._recovery is not None:
+            self._recovery.retried(delivery)
+        if self._live and not self._stopped:
+            held.consumer.make_room(self._subscription.pump.held[0])
+
+    async def commit_finished(self) -> None:
+        """See `Source.commit_finished`."""
+        with suppress(BrokerClosed):
+            await self.flush(asyncio.get_running_loop().time() + _COMMIT)
 
     def _is_alive(self, channel_id: int) -> bool:
         return self._held is not None and channel_id == self._held.channel_id
@@ -389,6 +475,9 @@ class RabbitSource(Source):
             return
         self._stopped = True
         self._wake()
+        self._congestion.end()
+        if self._recovery is not None:
+            self._recovery.interrupt()
         held = self._held
         if held is None or self._subscription.ordered_by is not None:
             return
@@ -397,29 +486,27 @@ class RabbitSource(Source):
         except BrokerError:
             return
         if self._held is held:
-            if self._again is not None:
-                self._renew_worn(held, self._again)
-            held.give_back()
+            self._renew_worn(held)
+            await held.give_back(lambda raw: True)
 
-    def _renew_worn(self, held: UnsettledDeliveries, again: RetryLater) -> None:
+    async def _give_back(self, held: UnsettledDeliveries) -> None:
+        """Return the messages that no handler has begun, for other processes."""
+        self._renew_worn(held)
+        # Without retry queues their count cannot begin again, and the delivery limit may be unknown.
+        await held.give_back(lambda raw: self._again is not None or not returns_of(raw))
+
+    def _renew_worn(self, held: UnsettledDeliveries) -> None:
         """Publish messages again that were returned half as often as the delivery limit allows. Before RabbitMQ 4.3,
         returned messages count towards the limit even if no handler has begun. The copy starts from zero."""
-        channel_id, most = held.channel_id, self._worn
+        if self._again is None or self._held is not held:
+            return
 
-        def is_worn(delivery: Delivery) -> bool:
-            assert isinstance(delivery, RabbitDelivery)
-            return delivery.channel_id == channel_id and times_returned(delivery.properties) >= most
+        def is_worn(raw: RawDelivery) -> bool:
+            return returns_of(raw) >= self._worn
 
-        def is_raw_worn(raw: RawDelivery) -> bool:
-            try:
-                return times_returned(raw.properties) >= most
-            except ValueError:
-                return False
-
-        unread = [self._make(raw, channel_id) for raw in held.take_out(is_raw_worn)]
-        for delivery in (*self._subscription.pump.take_back(is_worn), *unread):
-            assert isinstance(delivery, RabbitDelivery)
-            again.start(delivery, 1.0, delivery.attempt)
+        unread = [self._make(raw, held.channel_id) for raw in held.take_out(is_worn)]
+        for delivery in (*held.take_unbegun(lambda delivery: is_worn(delivery.raw)), *unread):
+            self._again.start(delivery, 1.0, delivery.attempt)
 
     async def close(self) -> None:
         """See `Source.close`."""
@@ -434,7 +521,10 @@ class RabbitSource(Source):
             self._adopting.cancel()
         if self._watching is not None:
             self._watching.cancel()
+        if self._recovery is not None:
+            await self._recovery.close()  # first, because the next process reads the notes when it gets the messages
         await self._leave()
+        await self._congestion.close()
         if self._adopting is not None:
             await ended((self._adopting,), timeout=_ADOPTS)
 
@@ -447,7 +537,11 @@ class RabbitSource(Source):
         held.tell(step_over=True)
         self._forget_channel()
         self._drop(held.channel_id)
-        await held.channel.close()
+        try:
+            if self._recovery is not None:
+                await self._recovery.notebook.store()
+        finally:
+            await held.channel.close()
 
     def _require_open(self) -> None:
         if self._closed:
@@ -457,7 +551,7 @@ class RabbitSource(Source):
         """See `Source.gauges`. ``open``: unsettled messages. ``buffered``: those of them that were not fetched yet.
         ``prefetch``: the limit."""
         held = self._held
-        found = (0, 0) if held is None else (held.last_tag() - held.settled, held.waiting)
+        found = (0, 0) if held is None else (held.open, held.waiting)
         return {"open": found[0], "buffered": found[1], "prefetch": self._window.size}
 
     def health(self) -> Health:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import Final
+from typing import Final, cast
 
 from streamfw.broker import Delivery, Subscription
 from streamfw_rabbit.amqp.channel import Channel, RawDelivery
@@ -18,6 +18,7 @@ from .acknowledgements import DeliveryTags
 from .consumer import Consumer, Window
 from .consumer_timeout import ConsumerTimeout
 from .delivery import RabbitDelivery
+from .recovery import Recovery
 
 __all__ = ["UnsettledDeliveries"]
 
@@ -31,6 +32,8 @@ class UnsettledDeliveries:
 
     - `timeout`: seconds after which the server takes back unsettled messages.
     - `go_on`: called when the consumer allows acknowledgements again.
+    - `recovery`: has the deliveries that were taken from here and not fetched yet.
+    - `most_returns`: the highest ``x-delivery-count`` so far.
     - `settled`: number of settled deliveries. `told_at`: time of the last acknowledgement (loop time).
     """
 
@@ -40,7 +43,7 @@ class UnsettledDeliveries:
         "_inbox",
         "_last",
         "_overdue",
-        "_retried",
+        "_recovery",
         "_subscription",
         "_taken_back",
         "_timeout",
@@ -49,6 +52,7 @@ class UnsettledDeliveries:
         "channel",
         "channel_id",
         "consumer",
+        "most_returns",
         "settled",
         "tags",
         "told_at",
@@ -62,18 +66,19 @@ class UnsettledDeliveries:
         subscription: Subscription,
         timeout: float,
         go_on: Callable[[], None],
+        recovery: Recovery | None,
     ) -> None:
         self.channel, self.channel_id = channel, channel.channel_id
         self.tags = DeliveryTags()
         self.consumer = Consumer(channel, plan, window, last=self.last_tag, untold=self.tags.untold, go_on=go_on)
-        self.settled = 0
+        self.settled = self.most_returns = 0
         self.told_at = float("-inf")
         self._window, self._subscription = window, subscription
         self._where, self._timeout = plan.where, timeout
         self._overdue = ConsumerTimeout(plan.where, timeout)
         self._ended = False
         self._taken_back: list[int] = []  # tags that were taken out of the pump and not returned to the server yet
-        self._retried: set[int] = set()  # tags that are retried in this process, and some that were settled since
+        self._recovery = recovery
         self._inbox: list[RawDelivery] = []
         self._last = 0  # the last tag taken from the channel
         self._gap_timer: asyncio.TimerHandle | None = None
@@ -92,6 +97,11 @@ class UnsettledDeliveries:
     def waiting(self) -> int:
         """The number of messages that were not fetched."""
         return len(self._inbox) + len(self.channel.inbox)
+
+    @property
+    def open(self) -> int:
+        """The number of unsettled deliveries."""
+        return self.last_tag() - self.settled
 
     def last_tag(self) -> int:
         """Return the tag of the last delivery that has arrived."""
@@ -124,14 +134,21 @@ class UnsettledDeliveries:
         self._last = self.last_tag()
         waiting = [*self._inbox, *self.channel.take()]
         found = [raw for raw in waiting if wanted(raw)]
-        self._inbox = [raw for raw in waiting if raw not in found] if found else waiting
+        self._inbox = [raw for raw in waiting if not wanted(raw)] if found else waiting
         return found
 
-    def note_retry(self, tag: int) -> None:
-        """Note that a delivery waits for its retry in this process, where it takes a place of the prefetch."""
-        if not self._window.fixed:
-            self._retried = {tag, *filter(self.tags.is_out, self._retried)}
-            self.consumer.make_room(len(self._retried))
+    def take_unbegun(self, wanted: Callable[[RabbitDelivery], bool]) -> list[RabbitDelivery]:
+        """Remove and return matching deliveries that were taken, and that no handler has begun. They stay unsettled."""
+
+        def matches(delivery: Delivery) -> bool:
+            assert isinstance(delivery, RabbitDelivery)
+            return delivery.channel_id == self.channel_id and wanted(delivery)
+
+        taken = cast("list[RabbitDelivery]", list(self._subscription.pump.take_back(matches)))
+        if self._recovery is not None:
+            self._recovery.given_back(taken)
+            taken += self._recovery.take_out(matches)
+        return taken
 
     # -- acknowledging
 
@@ -146,6 +163,7 @@ class UnsettledDeliveries:
             for tag, multiple in frames:
                 self.channel.ack(tag, multiple)
             if consumer.paused:
+                consumer.occupied = False
                 consumer.resume()
         if self._gap_timer is None and tags.gap is not None:
             self._mind(tags.gap)
@@ -163,15 +181,16 @@ class UnsettledDeliveries:
 
     # -- returning messages
 
-    def give_back(self) -> int:
-        """Return all messages that no handler has begun, once no more can come. Return their number."""
-        if self.consumer.holding:
+    async def give_back(self, wanted: Callable[[RawDelivery], bool]) -> int:
+        """Return the matching messages that no handler has begun, once no more can come. Return their number."""
+        if self.consumer.holding or self._ended:
             return 0
-        self._last = self.last_tag()
-        unread = [*self._inbox, *self.channel.take()]
-        self._inbox.clear()
+        self._taken_back += [one.tag for one in self.take_unbegun(lambda delivery: wanted(delivery.raw))]
+        self._taken_back += [raw.tag for raw in self.take_out(wanted)]
+        if self._recovery is not None:
+            await self._recovery.notebook.store()  # otherwise the next process would read of a crash
         self.tell(step_over=True)
-        given = self.tags.give_back((*self._taken_back, *(raw.tag for raw in unread)), self._last)
+        given = self.tags.give_back(sorted(self._taken_back), self._last)
         self._taken_back.clear()
         self.settled += len(given)
         # Not for retries, which have to count towards the delivery limit. From 4.3 on, this does not count.
@@ -195,24 +214,14 @@ class UnsettledDeliveries:
         late = self._overdue.waiting(now)
         if late < self.tags.oldest():
             return False
-        self._take_out(late)
+        self._taken_back += [one.tag for one in self.take_unbegun(lambda delivery: delivery.tag <= late)]
         return bool(self._taken_back) or bool(self._inbox and self._inbox[0].tag <= late)
 
-    def _take_out(self, last: int) -> None:
-        """Take deliveries up to a tag out of the pump if no handler has begun."""
-
-        def waits(delivery: Delivery) -> bool:
-            assert isinstance(delivery, RabbitDelivery)
-            return delivery.channel_id == self.channel_id and delivery.tag <= last
-
-        self._taken_back += [one.tag for one in self._subscription.pump.take_back(waits)]  # type: ignore[attr-defined]
-
-    def _give_back_late(self) -> None:
+    async def _give_back_late(self) -> None:
         """Return all deliveries that no handler has begun. No more come, and nothing is held back."""
         if self._ended:
             return
-        self._take_out(self.last_tag())
-        given = self.give_back()
+        given = await self.give_back(lambda raw: True)
         log.warning(
             "%s: %d messages have waited here for so long that RabbitMQ might take them back (consumer_timeout is %.0f "
             "s); they are given back, and fewer are asked for",

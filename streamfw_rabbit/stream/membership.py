@@ -24,6 +24,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from typing import Final
 
 from streamfw.broker import Delivery, Health, Subscription
@@ -63,6 +64,7 @@ class GroupMembership:
     - `end`: the end of the stream at the last check.
     - `tick`: set it to store the offset now.
     - `entry`: how the reader continues.
+    - `on_over`: called when the unsettled deliveries are lost.
     - `stores`: number of stored offsets.
     """
 
@@ -85,6 +87,7 @@ class GroupMembership:
         self.reading: Reading | None = None
         self.tick, self._ended = Signal(), Signal()
         self.end = self.stores = 0
+        self.on_over: Callable[[], None] = lambda: None
         self._declared: ServerConnection | None = None
         self._anew = False  # the stream was missing before we declared it, and this was not handled yet
         self.entry = ResumePoint(0, sure=True)
@@ -220,6 +223,7 @@ class GroupMembership:
 
     def _over(self, reading: Reading) -> None:
         reading.live = self._held = False
+        self.on_over()
         self._subscription.pump.hold()
         self._subscription.pump.release(drop=_is_over)
 

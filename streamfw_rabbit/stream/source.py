@@ -4,13 +4,18 @@
 
 Taking a message from the reader and marking its offset as open happen without a suspension in between. So a message is
 either open, or will be read again. `membership` decides which process reads, and where it starts.
+
+A stream does not tell which messages were delivered before. So a note says that a process reads, and is removed when it
+closes. If the next one finds any note, the messages up to the stream's end count as returned; see `Recovery`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Final
 
 from streamfw.broker import Delivery, Health, Position, Settlement, Source, Subscription
@@ -28,10 +33,14 @@ from streamfw.errors import (
 from streamfw.outcome import ACK, Ack, Drop
 from streamfw_rabbit.amqp.channel import RawDelivery
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
+from streamfw_rabbit.consume.notebook import Note, Notebook
+from streamfw_rabbit.consume.recovery import Recovery
+from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.settings import Settings
+from streamfw_rabbit.topology.declarations import group_queue, queue_ladder
 
 from .membership import GroupMembership
-from .stream import Reading, Stream, StreamDelivery, maker_of, start_of
+from .stream import OPEN_LIMIT, WINDOW_LIMIT, Reading, Stream, StreamDelivery, has_notes, maker_of, start_of
 
 __all__ = ["StreamSource"]
 
@@ -40,18 +49,35 @@ log = logging.getLogger("streamfw.rabbit")
 STORE_AFTER: Final = 5000  # settled messages
 _AGAIN: Final = 0.05  # seconds until a failed store is repeated while `flush` waits
 _CLOSE: Final = 2.0
+_READS: Final = "reads"  # the note of a process that has not closed
+_AHEAD: Final = 1000  # messages that may wait for `Recovery`
+_FULL: Final = f"a stream is read at most {OPEN_LIMIT} open and {WINDOW_LIMIT} finished messages beyond its position"
 
 
 class StreamSource(Source):
     """See `streamfw.broker.Source`. After a lost connection, `fetch` waits for the next one and raises no error."""
 
     def __init__(
-        self, subscription: Subscription, stream: Stream, settings: Settings, consuming: ConnectionSupervisor
+        self,
+        subscription: Subscription,
+        stream: Stream,
+        settings: Settings,
+        consuming: ConnectionSupervisor,
+        publishing: RabbitPublisher,
     ) -> None:
         self._subscription, self._settings, self._consuming = subscription, settings, consuming
         self._make = maker_of(subscription, stream)
         self._wake = Signal()
         self._readership = GroupMembership(subscription, stream, settings, consuming, self._wake)
+        self._recovery: Recovery | None = None
+        if has_notes(subscription, stream, settings):
+            notebook = Notebook(queue_ladder(group_queue(stream.name, subscription.group)), consuming, publishing)
+            self._recovery = Recovery(
+                subscription, notebook, worn=None, exclusive=True, commit=self.commit_finished, resume=self._resume
+            )
+            self._readership.on_over = self._recovery.drop
+        self._recovered: Reading | None = None  # the reading whose notes were looked for
+        self._returned_below = 0  # an offset
         self._tasks: list[asyncio.Task[None]] = []
         self._settled = 0  # messages settled since the last store
         self._full = self._stopped = self._closed = False
@@ -95,11 +121,50 @@ class StreamSource(Source):
         while not self._stopped:
             if self._failure is not None:
                 raise self._failure
+            recovery, reading = self._recovery, self._readership.reading
+            if recovery is not None and reading is not None and self._readership.reader is not None:
+                if reading is not self._recovered:
+                    await self._take_over(recovery, reading)
+                    continue
+                if recovery.queue or reading.mark.end < self._returned_below:
+                    if recovered := await self._recover(recovery, limit, max_bytes):
+                        return recovered
+                    if recovered is None:
+                        await self._wake.wait()
+                    continue
             if found := self._take(limit, max_bytes):
                 return found
             await self._wake.wait()
         self._require_open()
         return ()
+
+    async def _take_over(self, recovery: Recovery, reading: Reading) -> None:
+        """Find out which messages an earlier process may have had."""
+        self._returned_below = 0
+        if await recovery.notebook.read():
+            self._returned_below = reading.mark.end + OPEN_LIMIT + WINDOW_LIMIT
+            with suppress(BrokerError):
+                self._returned_below = min(self._returned_below, await self._readership.resolve("next"))
+        self._recovered = reading
+        recovery.notebook.put(_READS, Note(1, pause=math.inf))
+        await recovery.notebook.store()
+
+    async def _recover(self, recovery: Recovery, limit: int, max_bytes: int) -> Sequence[Delivery] | None:
+        """Return the next messages that may be delivered. None: there are none to decide about."""
+        if len(recovery.queue) < _AHEAD:
+            recovery.add(self._take(_AHEAD, max_bytes), self._is_returned)
+        if recovery.unread:
+            await recovery.read()
+            return ()
+        return await recovery.take(limit) if recovery.queue else None
+
+    def _is_returned(self, delivery: Delivery) -> bool:
+        return isinstance(delivery, StreamDelivery) and delivery.offset < self._returned_below
+
+    def _resume(self) -> None:
+        if not self._stopped and self._readership.reader is not None:  # otherwise the next reader does it
+            self._subscription.pump.hold()
+            self._subscription.pump.release()
 
     def _take(self, limit: int, max_bytes: int) -> list[StreamDelivery]:
         readership = self._readership
@@ -107,7 +172,9 @@ class StreamSource(Source):
         found: list[StreamDelivery] = []
         if reader is None or reading is None or readership.entry.blocked:
             return found
-        self._full = reading.full
+        if reading.full != self._full:
+            self._full = reading.full
+            self._subscription.pump.crowded(_FULL if self._full else None)
         while not found and not self._full and (some := reader.take(limit, max_bytes)):
             if readership.entry.untried and not self._is_the_same(some, reading):
                 return found
@@ -152,7 +219,20 @@ class StreamSource(Source):
             self._readership.tick.set()
         if self._full:
             self._wake.set()
+        if self._recovery is not None and self._recovery.noted:
+            self._recovery.settled(settlement.delivery for settlement in settlements)
         return errors
+
+    def note_attempt(self, delivery: Delivery) -> None:
+        """See `Source.note_attempt`."""
+        assert isinstance(delivery, StreamDelivery)
+        if self._recovery is not None and delivery.reading.live:
+            self._recovery.retried(delivery)
+
+    async def commit_finished(self) -> None:
+        """See `Source.commit_finished`."""
+        with suppress(BrokerClosed):
+            await self.flush(asyncio.get_running_loop().time() + _CLOSE)
 
     def _not_ours(
         self, settlements: Sequence[Settlement], reading: Reading, offsets: Sequence[int]
@@ -174,6 +254,7 @@ class StreamSource(Source):
         self._require_open()
         start = start_of(to)
         await self._readership.move(await self._readership.resolve(start))
+        self._recovered, self._returned_below = self._readership.reading, 0
 
     # -- closing
 
@@ -199,6 +280,8 @@ class StreamSource(Source):
         """See `Source.stop`. Messages that were not taken from the reader stay unread."""
         self._stopped = True
         self._wake.set()
+        if self._recovery is not None:
+            self._recovery.interrupt()
 
     async def close(self) -> None:
         """See `Source.close`. Another process can take over at once."""
@@ -207,6 +290,10 @@ class StreamSource(Source):
         await self.stop()
         self._closed = True
         await ended(self._tasks)
+        if self._recovery is not None:
+            if self._recovered is not None and self._recovered.live:
+                self._recovery.notebook.remove(_READS)
+            await self._recovery.close()  # first, because the next process reads the notes when it gets the lock
         await self._readership.close(_CLOSE)
 
     def health(self) -> Health:

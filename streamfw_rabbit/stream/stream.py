@@ -17,7 +17,7 @@ from streamfw_rabbit.amqp.channel import FieldValue, Properties, RawDelivery
 from streamfw_rabbit.amqp.message_headers import key_of, malformed
 from streamfw_rabbit.consume.delivery import RabbitDelivery
 from streamfw_rabbit.settings import Declare, Settings
-from streamfw_rabbit.topology.declarations import Plan, group_queue
+from streamfw_rabbit.topology.declarations import Plan, group_queue, retries
 from streamfw_rabbit.topology.queue import QUEUE_NAME, Exchange, KeyFrom, RabbitQueue, name_mistake, type_mistakes
 from streamfw_rabbit.topology.server_versions import argument_mistakes
 
@@ -32,6 +32,7 @@ __all__ = [
     "Stream",
     "StreamDelivery",
     "capabilities_of_stream",
+    "has_notes",
     "lock_name",
     "maker_of",
     "start_of",
@@ -217,12 +218,19 @@ def stream_mistakes(subscription: Subscription, stream: Stream) -> Iterable[str]
     yield from stream.mistakes(subscription.group)
 
 
-def capabilities_of_stream(base: Capabilities) -> Capabilities:
+def has_notes(subscription: Subscription, stream: Stream, settings: Settings) -> bool:
+    """Return whether a group has a queue for the notes of its pauses and attempts."""
+    queue = RabbitQueue(group_queue(stream.name, subscription.group), declare=stream.declare)
+    return retries(Subscription(queue.name, source=queue), settings)
+
+
+def capabilities_of_stream(base: Capabilities, has_notes: bool) -> Capabilities:
     """Return the capabilities of a stream. Retries happen in the process, and each group has one reader."""
     return msgspec.structs.replace(
         base,
         settlement="positional",
         retry=False,
+        attempts="durable" if has_notes else "process",
         ordered_by=frozenset({"key", "partition"}),
         limits=frozenset({"group", "key"}),
         priorities=False,

@@ -57,6 +57,8 @@ class Ladder:
 
     def __init__(self, name: str, bind: Bind) -> None:
         self.name = name
+        # No rung is so short. The names fit the rights and the policies that were written for rungs.
+        self.notes, self.notes_lock = f"{name}.1", f"{name}.2"
         self._bind = bind
         self._making = asyncio.Lock()
         self._rungs: set[int] = set()  # rungs with an existing queue
@@ -156,6 +158,8 @@ class Ladder:
             waited += gone.message_count or 0 if gone is not None else 0
         for level in range(-1, LEVELS):
             await channel.exchange_delete(self._rung(level))
+        await channel.queue_delete(self.notes)
+        await channel.exchange_delete(self.notes)
         self.forget()
         return waited
 

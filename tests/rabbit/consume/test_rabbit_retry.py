@@ -367,16 +367,19 @@ async def test_what_waits_in_an_app_for_a_worker_is_published_again_before_the_l
     async def slow(message: Message) -> None:
         await eventually(lambda: pumps_of(app)[0].source._stopped, 120)
 
+    def waiting() -> list[Delivery]:
+        return [*pump.worker_pool.ready, *(case.delivery for case in source._recovery.queue)]
+
     def has(count: int) -> bool:
-        return bool(ready) and source.gauges()["open"] == count
+        return bool(pump.at_work() and waiting()) and source.gauges()["open"] == count
 
     for left in (5, 4, 3, 2):
         app = App(slow, brokers={"default": RabbitBroker(rabbit.url)}, drain_timeout=60)
         async with app.running():
             if not seen:
                 await app.publish_many(name, range(left))
-            source, ready = pumps_of(app)[0].source, pumps_of(app)[0].worker_pool.ready
+            source, pump = pumps_of(app)[0].source, pumps_of(app)[0]
             source._worn = 2
             await eventually(partial(has, left))
-            seen.append(_returns(ready))
+            seen.append(_returns(waiting()))
     assert seen == [{0}, {1}, {2}, {0}]

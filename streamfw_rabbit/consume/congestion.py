@@ -1,0 +1,181 @@
+"""Watches a prefetch whose messages do not move: behind slow handlers, or behind a key that waits.
+
+Theory of operation
+    Without an order, messages that have waited here for half a second go back if another process can begin them. That
+    is likely if the queue has another consumer and nothing ready. Before RabbitMQ 4.3 a return counts towards the
+    delivery limit, so it is not done without these signs.
+
+    With an order, a waiting key fills the prefetch, which cannot change. So the channel is replaced by one with a
+    larger prefetch. All consumers must agree on it: a quorum queue puts a returned message behind those returned
+    earlier, so a consumer that takes a part of them and returns it changes their order. The size is therefore stored
+    as a note. The standbys become active one after another, before the new channel does. Each reads the note, and
+    replaces its channel too. The note is removed when a process finds the queue short and without consumers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Final
+
+from streamfw.broker import Subscription
+from streamfw.brokerkit import ended
+from streamfw.errors import BrokerError
+from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
+from streamfw_rabbit.topology.declarations import Plan
+
+from .consumer import Window
+from .notebook import Note, Notebook
+from .unsettled import UnsettledDeliveries
+
+__all__ = ["Congestion"]
+
+log = logging.getLogger("streamfw.rabbit")
+
+_TICK: Final = 0.2  # seconds between two looks; a message that was here two looks ago has waited too long
+_GROWS: Final = 5  # looks that a full prefetch has to grow, before health fails
+_ASKS: Final = 0.5  # seconds between two questions to the server
+_REST: Final = 5.0  # seconds until the next attempt, if handlers have prevented a larger prefetch
+_SPARED: Final = 8  # deliveries of the queue's limit that a larger prefetch leaves for restarts
+_PREFETCH: Final = "prefetch"
+
+
+class Congestion:
+    """The watch of one source. `give_back` returns the messages that have not begun. `wake` is called when `wider` is
+    set to the prefetch for a new channel. Then the source calls `agree`."""
+
+    def __init__(
+        self,
+        subscription: Subscription,
+        plan: Plan,
+        window: Window,
+        supervisor: ConnectionSupervisor,
+        notebook: Notebook | None,
+        *,
+        give_back: Callable[[UnsettledDeliveries], Awaitable[None]],
+        wake: Callable[[], None],
+    ) -> None:
+        self._subscription, self._plan, self._window, self._supervisor = subscription, plan, window, supervisor
+        self._give_back, self._wake = give_back, wake
+        # A consumer with a priority would become active before the standbys have read the note.
+        self._notebook = notebook if window.renews and not plan.source.consumer_priority else None
+        self._task: asyncio.Task[None] | None = None
+        self._asks_at = 0.0
+        self.watching = False
+        self.wider = 0
+
+    def watch(self, held: UnsettledDeliveries) -> None:
+        """Watch these deliveries until all are settled."""
+        self.watching = True
+        self._task = asyncio.create_task(self._watch(held), name=f"streamfw rabbit {self._plan.queue} congestion")
+
+    def end(self) -> None:
+        """Stop watching."""
+        self.watching, self.wider = False, 0
+        self._subscription.pump.crowded(None)
+        if self._task is not None:
+            self._task.cancel()
+
+    async def close(self) -> None:
+        """Wait for the end of the watch."""
+        if self._task is not None:
+            await ended((self._task,))
+
+    async def _watch(self, held: UnsettledDeliveries) -> None:
+        pump, window = self._subscription.pump, self._window
+        arrived = deque([held.last_tag()], maxlen=2)
+        size, full = window.size, 0  # the number of looks that have found it full at this size
+        while True:
+            await asyncio.sleep(_TICK)
+            waiting, most = pump.held
+            full = full + 1 if waiting >= window.size == size else 0
+            size = window.size
+            pump.crowded(f"they fill RabbitMQ's prefetch of {size}" if full > _GROWS else None)
+            try:
+                if not window.fixed:
+                    await self._share(held, waiting, arrived[0] if len(arrived) > 1 else 0)
+                elif held.open >= window.size and waiting * 4 >= window.size * 3:
+                    await self._ask_for_room(held, most)
+            except BrokerError as error:
+                log.debug("%s: %s", self._plan.where, error)
+            if not held.open:
+                self.watching = False
+                return
+            arrived.append(held.last_tag())
+
+    async def _queue_now(self) -> tuple[int, int]:
+        """Return the numbers of the queue's ready messages and consumers."""
+        self._asks_at = asyncio.get_running_loop().time() + _ASKS
+        async with self._supervisor.declarations(f"looking at queue {self._plan.queue!r}") as channel:
+            found = await channel.queue_declare(self._plan.queue, passive=True)
+        return (0, 0) if found is None else (found.message_count or 0, found.consumer_count or 0)
+
+    def _may_ask(self) -> bool:
+        return asyncio.get_running_loop().time() >= self._asks_at
+
+    # -- without an order
+
+    async def _share(self, held: UnsettledDeliveries, waiting: int, old: int) -> None:
+        """Make room beside waiting messages, and give back what is stuck. `old`: the last tag that is here too long."""
+        consumer, subscription = held.consumer, self._subscription
+        size, running = subscription.batch or 1, len(subscription.pump.at_work())
+        unbegun = held.open - running - waiting
+        occupied = running > (subscription.workers - 1) * size or unbegun > subscription.workers * size
+        consumer.occupied &= occupied
+        consumer.make_room(waiting)
+        # Messages begin in their order, so those that have not are the newest.
+        if not occupied or unbegun <= held.last_tag() - old or consumer.paused or not self._may_ask():
+            return
+        ready, consumers = await self._queue_now()
+        if consumers > 1 and not ready and not consumer.busy and not consumer.paused:
+            consumer.occupied = True
+            consumer.shrink(partial(self._give_back, held))
+
+    # -- with an order
+
+    async def _ask_for_room(self, held: UnsettledDeliveries, most: int) -> None:
+        window = self._window
+        if self._notebook is None or self.wider or window.wider(0, most) <= window.size or not self._may_ask():
+            return
+        ready, consumers = await self._queue_now()
+        limit = self._plan.arguments.get("x-delivery-limit")
+        # Each consumer's new channel counts as a delivery of these messages.
+        if ready and (not isinstance(limit, int) or held.most_returns + consumers + _SPARED <= limit):
+            self.wider = window.wider(ready, most)
+            self._wake()
+
+    async def agree(self, possible: bool) -> bool:
+        """Store the larger prefetch if a new channel is `possible` now. Return whether to open it."""
+        wider, self.wider = self.wider, 0
+        if possible and wider and self._notebook is not None:
+            self._notebook.put(_PREFETCH, Note(wider, pause=math.inf))
+            if await self._notebook.store():
+                text = "%s: waiting messages fill its prefetch of %d; it begins anew with %d"
+                log.info(text, self._plan.where, self._window.size, wider)
+                self._window.agreed = wider
+                return True
+            self._notebook.put(_PREFETCH, Note(self._window.agreed, pause=math.inf))
+        self._asks_at = asyncio.get_running_loop().time() + _REST
+        return False
+
+    def is_behind(self, notes: Mapping[str, Note]) -> bool:
+        """Return whether another process has stored a larger prefetch than this one knows of."""
+        window = self._window
+        if self._notebook is None or _PREFETCH not in notes or notes[_PREFETCH].count <= window.agreed:
+            return False
+        window.agreed = notes[_PREFETCH].count
+        return window.agreed > window.size
+
+    async def read_agreement(self) -> None:
+        """Find the prefetch that the consumers have agreed on, before the first channel is opened."""
+        if self._notebook is None or self._window.agreed or _PREFETCH not in await self._notebook.read():
+            return
+        ready, consumers = await self._queue_now()
+        if not consumers and ready <= self._window.size:
+            self._notebook.remove(_PREFETCH)
+        # Again, because a consumer that was counted may have removed it.
+        self.is_behind(await self._notebook.read())

@@ -1,0 +1,185 @@
+"""Notes beside a queue: pauses and attempts of returned messages, the larger prefetch of an order, and give-backs."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import AsyncExitStack
+from typing import Any
+
+import pytest
+
+from streamfw import App, Message, Retry, subscriber
+from streamfw.brokerkit.leases.suspects import ALONE
+from streamfw.message import ERROR, ERROR_TYPE
+from streamfw_rabbit import RabbitBroker, RabbitQueue
+from streamfw_rabbit.connection import RabbitConnection
+from streamfw_rabbit.consume.delivery import returns_of
+from streamfw_rabbit.consume.notebook import Note, Notebook
+from streamfw_rabbit.consume.recovery import name_of
+from streamfw_rabbit.topology.declarations import queue_ladder
+from tests.helpers import eventually, pumps_of
+from tests.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, outgoing, send
+from tests.services.rabbit import Rabbit
+
+
+def notebook(connection: RabbitConnection, queue: str) -> Notebook:
+    return Notebook(queue_ladder(queue), connection.consuming, connection.publisher)
+
+
+def app_of(rabbit: Rabbit, handler: Any) -> App:
+    return App(handler, brokers={"default": RabbitBroker(rabbit.url)}, drain_timeout=0.1)
+
+
+def prefetch_of(app: App) -> float:
+    return pumps_of(app)[0].source.gauges()["prefetch"]
+
+
+def test_a_clock_that_is_ahead_makes_no_pause_longer() -> None:
+    assert Note(2, pause=600, written=time.time() + 86_400).pause_left() == 600
+    assert 0 < Note(2, pause=600, written=time.time() - 100).pause_left() <= 500
+    assert Note(2, pause=600, written=time.time() - 700).pause_left() == 0
+
+
+async def test_readers_at_the_same_time_find_all_notes(
+    rabbit: Rabbit, connection: RabbitConnection, other: Raw, caplog: pytest.LogCaptureFixture
+) -> None:
+    queue = new_name()
+    async with connected(rabbit) as second:
+        books = [notebook(one, queue) for one in (connection, connection, second)]
+        assert await books[0].read() == {}
+        assert not await other.exists(f"{queue}.retry.1"), "it is created with the first note"
+        for number, book in enumerate(books):
+            book.put(f"kept{number}", Note(number + 2))
+            book.put(f"gone{number}", Note(2))
+            assert await book.store()
+            book.remove(f"gone{number}")
+            assert await book.store()
+        await other.publish(f"{queue}.retry.1", "", b"of another program")
+        for notes in await asyncio.gather(*(book.read() for book in books)):
+            assert {name: note.count for name, note in notes.items()} == {"kept0": 2, "kept1": 3, "kept2": 4}
+        await other.left(f"{queue}.retry.1", 1)
+        assert caplog.text.count("is no page of notes") == 1
+        for book in books:
+            await book.close()
+
+
+@pytest.mark.parametrize("ordered_by", [None, "key"])
+async def test_orderly_stops_use_no_attempt_and_leave_no_note(connection: RabbitConnection, ordered_by: Any) -> None:
+    name = new_name()
+    for stop in range(4):
+        async with member(connection, name, attempts=2, ordered_by=ordered_by) as taker:
+            if not stop:
+                await send(connection, *(outgoing(name, b"%d" % number, key="key") for number in range(3)))
+            taken = await taker.take(3)
+            assert [(one.body, one.attempt) for one in taken] == [(b"0", 1), (b"1", 1), (b"2", 1)]
+    book = notebook(connection, f"{name}.shop")
+    assert await book.read() == {}
+    await book.close()
+
+
+async def test_a_killer_ends_before_the_delivery_limit_ends_all(rabbit: Rabbit, connection: RabbitConnection) -> None:
+    """Without attempts=. The note is that of a process that died while the first message ran alone."""
+    name, handled = new_name(), []
+
+    @subscriber(name, group="shop", ordered_by="key")
+    async def handle(number: int) -> None:
+        handled.append(number)
+
+    for stop in range(10):
+        async with member(connection, name, ordered_by="key", dead_letter=f"{name}.dead") as taker:
+            if not stop:
+                await send(connection, *(outgoing(name, b"%d" % number) for number in range(3)))
+            killer, *_ = await taker.take(3)
+    assert returns_of(killer.raw) == 9
+    book = notebook(connection, f"{name}.shop")
+    book.put(name_of(killer), Note(4, ALONE + 3))
+    await book.close()
+    async with app_of(rabbit, handle).running():
+        await eventually(lambda: len(handled) == 2)
+    (letter,) = await (await connection.dead_letters(f"{name}.dead")).list()
+    assert (handled, letter.body, letter.headers[ERROR_TYPE]) == ([1, 2], b"0", "ProcessDied")
+    assert "delivery limit is near" in letter.headers[ERROR]
+
+
+async def test_all_consumers_of_an_order_agree_on_a_larger_prefetch(rabbit: Rabbit) -> None:
+    """A consumer with a smaller one would take a part of the returned messages, and change their order."""
+    name, waits = new_name(), True
+    attempts: list[int] = []
+    handled: dict[str | None, list[int]] = {"hot": [], "other": []}
+
+    def new_app() -> App:
+        @subscriber(name, group="shop", ordered_by="key", max_bytes=1_000_000)
+        async def handle(number: int, message: Message) -> None:
+            if message.key == "hot" and not number and waits:
+                attempts.append(message.attempt)
+                raise Retry(after=600)
+            handled[message.key].append(number)
+
+        return app_of(rabbit, handle)
+
+    first, second, third = new_app(), new_app(), new_app()
+    async with first.running(), second.running():
+        assert prefetch_of(first) == 100
+        await first.publish_many(name, range(300), key_of=lambda _: "hot")
+        await first.publish(name, 0, key="other")
+        await eventually(lambda: handled["other"])
+        assert prefetch_of(first) == prefetch_of(second) > 300
+    async with third.running():
+        assert prefetch_of(third) > 300
+        await third.publish(name, 1, key="other")
+        await eventually(lambda: len(handled["other"]) == 2)
+    assert (attempts, handled["hot"]) == ([1], [])
+    async with connected(rabbit) as connection:
+        book = notebook(connection, f"{name}.shop")
+        for note in (await book.read()).keys() - {"prefetch"}:
+            book.remove(note)
+        await book.close()
+    waits = False
+    async with new_app().running():
+        await eventually(lambda: len(handled["hot"]) == 300)
+    assert handled["hot"] == list(range(300))
+    async with new_app().running() as app:
+        assert prefetch_of(app) == 100, "the queue was short and had no consumer"
+
+
+async def test_a_prefetch_of_ones_own_that_a_key_fills_fails_health(rabbit: Rabbit) -> None:
+    name = new_name()
+
+    @subscriber(RabbitQueue(name, prefetch=5), ordered_by="key")
+    async def handle(number: int) -> None:
+        raise Retry(after=600)
+
+    async with app_of(rabbit, handle).running() as app:
+        await app.publish_many(name, range(6), key_of=lambda _: "hot")
+        await eventually(lambda: not app.health().ok)
+        assert "RabbitMQ's prefetch of 5); key 'hot' has 5" in pumps_of(app)[0].health().detail
+
+
+async def test_messages_go_back_only_for_another_consumer(rabbit: Rabbit, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A return counts towards the delivery limit."""
+    name, asked = new_name(), []
+    returns: dict[int, int] = {}
+
+    def new_app() -> App:
+        @subscriber(name, group="shop")
+        async def handle(number: int, message: Message) -> None:
+            returns[number] = message.raw.redelivered + returns_of(message.raw)
+            if number == 200:
+                await asyncio.Event().wait()
+
+        return app_of(rabbit, handle)
+
+    async with AsyncExitStack() as apps:
+        busy = await apps.enter_async_context(new_app().running())
+        await busy.publish_many(name, range(200))
+        await eventually(lambda: len(returns) == 200)
+        source = pumps_of(busy)[0].source
+        ask = source._congestion._queue_now
+        monkeypatch.setattr(source._congestion, "_queue_now", lambda: asked.append(None) or ask())
+        await busy.publish_many(name, range(200, 206))
+        await eventually(lambda: len(asked) >= 2)
+        assert source.gauges()["open"] == 6
+        await apps.enter_async_context(new_app().running())
+        await eventually(lambda: len(returns) == 206)
+    assert {returns[number] for number in range(201, 206)} in ({1}, {2}), "once; from 4.3 on it is not counted"
