@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Coroutine, Sequence
 from typing import Any, Final
 
-from streamfw.administration import Administration
+from streamfw.administration import Administration, Retrying, RetryingMessage
 from streamfw.broker import REPLY_PREFIX, Connection, DeadLetters, Health, QueueStatus, Source, Subscription
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, PublishError
 from streamfw.message import Message, Outgoing
@@ -14,10 +15,11 @@ from streamfw_rabbit.admin.dead_letters import RabbitDeadLetters
 from streamfw_rabbit.admin.queues import queue_name, read_queues
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.consume.direct_replies import ReplySource
+from streamfw_rabbit.consume.notebook import Notebook
 from streamfw_rabbit.consume.source import RabbitSource
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.stream.source import StreamSource
-from streamfw_rabbit.stream.stream import Stream, stream_mistakes
+from streamfw_rabbit.stream.stream import Stream, has_notes, stream_mistakes
 from streamfw_rabbit.topology import declarations as topology
 from streamfw_rabbit.topology.queue import RabbitQueue
 from streamfw_rabbit.topology.server_versions import OLDEST, require
@@ -31,7 +33,7 @@ _PACE: Final = 0.01  # seconds between two checks whether the first attempt has 
 _CHECK: Final = 5.0  # seconds for an answer of the server
 
 
-class RabbitConnection(Administration, Connection):
+class RabbitConnection(Administration, Retrying, Connection):
     """Created by `RabbitBroker.connect`. Has two AMQP connections, because an alarm blocks the one that publishes, and
     consumers must not be blocked."""
 
@@ -127,6 +129,43 @@ class RabbitConnection(Administration, Connection):
         """See `Administration.peek`. Meanwhile no subscriber can get these messages. Before RabbitMQ 4.3, this counts
         towards the queue's delivery limit."""
         return await (await self.dead_letters(queue_name(subscription, self.settings))).list(limit)
+
+    async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
+        """See `Retrying.retries`. Only with an order and for streams, from their notes, so without bodies and headers.
+        Retry queues are not read, because that would change the pauses of their messages."""
+        self._check_open()
+        source, ordered = subscription.source, subscription.ordered_by is not None
+        if isinstance(source, Stream) and has_notes(subscription, source, self.settings):
+            queue = topology.group_queue(source.name, subscription.group)
+        elif not isinstance(source, Stream) and ordered and topology.retries(subscription, self.settings):
+            queue = queue_name(subscription, self.settings)
+        else:
+            return ()
+        notebook = Notebook(topology.queue_ladder(queue), self.consuming, self.publisher, read_only=True)
+        try:
+            notes = await notebook.read()
+        finally:
+            await notebook.close()
+        waiting = [
+            RetryingMessage(
+                name=subscription.name,
+                body=b"",
+                message_id=note.message_id,
+                key=note.key,
+                attempt=note.count,
+                error=note.error,
+                due=note.written + note.pause,
+                holds_key=ordered and subscription.retries_hold_key,
+            )
+            for note in notes.values()
+            if 0 < note.pause_left() < math.inf  # numbers about the queue last for ever
+        ]
+        return sorted(waiting, key=lambda one: one.due)[:limit]
+
+    async def retry_now(self, subscription: Subscription, message_ids: Sequence[str]) -> int:
+        """See `Retrying.retry_now`. No pause can be ended, because the retry queues cannot give up a single message."""
+        self._check_open()
+        return 0
 
     async def dead_letters(self, name: str) -> DeadLetters:
         """See `Administration.dead_letters`: letters without a subscriber. If a group has subscribed to them, it has

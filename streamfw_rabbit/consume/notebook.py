@@ -38,10 +38,10 @@ T = TypeVar("T")
 
 _PATIENCE: Final = 3.0  # seconds that messages wait for a write, for the lock, and for the pages
 _KEPT: Final = 7 * 86_400  # seconds that a note outlasts its pause; a crash may leave notes of finished messages
-_MOST_NOTES: Final = 50_000  # of 45 bytes each
+_MOST_NOTES: Final = 20_000  # of 50 bytes each, or up to 800 for a retry
 _PAGES: Final = 200  # a writer joins the pages after so many
 _MOST_PAGES: Final = 20_000
-_ARGUMENTS: Final[Mapping[str, FieldValue]] = {"x-queue-type": "quorum", "x-delivery-limit": 1_000_000}
+_ARGUMENTS: Final[Mapping[str, FieldValue]] = {"x-queue-type": "quorum", "x-delivery-limit": 2**31 - 1}
 _LOCKED: Final = (403, 405)  # by another channel of this connection, and by another connection
 _PERSISTENT: Final = 2
 
@@ -53,6 +53,7 @@ class Note(msgspec.Struct, frozen=True, array_like=True):
     - `recovered`: as in `streamfw.brokerkit.leases.suspects`.
     - `pause`: seconds after `written` (seconds since 1970) until the message is due.
     - `returned`: the message's ``x-delivery-count`` when the note was written.
+    - `error`, `message_id`, `key`: of a retry, shortened and for people.
     """
 
     count: Annotated[int, msgspec.Meta(ge=0)]
@@ -60,6 +61,9 @@ class Note(msgspec.Struct, frozen=True, array_like=True):
     pause: Annotated[float, msgspec.Meta(ge=0)] = 0.0
     returned: int = 0
     written: float = 0.0
+    error: str = ""
+    message_id: str = ""
+    key: str | None = None
 
     def pause_left(self) -> float:
         """Return the seconds until the message is due. A writer's clock that is ahead adds nothing to the pause."""
@@ -84,9 +88,13 @@ def _worth_keeping(notes: Mapping[str, Note]) -> dict[str, Note]:
 
 
 class Notebook:
-    """The notes of one queue, or of one group of a stream. Its queue is created with the first note."""
+    """The notes of one queue, or of one group of a stream. Its queue is created with the first note. `read_only`: the
+    pages stay as they are."""
 
-    def __init__(self, ladder: Ladder, supervisor: ConnectionSupervisor, publishing: RabbitPublisher) -> None:
+    def __init__(
+        self, ladder: Ladder, supervisor: ConnectionSupervisor, publishing: RabbitPublisher, read_only: bool = False
+    ) -> None:
+        self._read_only = read_only
         self._queue, self._lock = ladder.notes, ladder.notes_lock
         self._supervisor, self._publishing = supervisor, publishing
         self._trouble = Trouble(log, f"storing pauses and attempts in queue {self._queue!r}")
@@ -111,8 +119,8 @@ class Notebook:
             self._trouble.failed(error)
         elif not self._off:
             self._off = True
-            if not isinstance(error, BrokerClosed):
-                text = "%s; without all rights for %r and %r, pauses end with the process, and no killer is found"
+            if not isinstance(error, BrokerClosed) and not self._read_only:
+                text = "%s; without the queues %r and %r, pauses end with the process, and crashes are not counted"
                 log.warning(text, error, self._queue, self._lock)
 
     async def close(self) -> None:
@@ -176,9 +184,17 @@ class Notebook:
             self._spawn(self.read())
         return True
 
-    async def _send(self, page: Mapping[str, Note]) -> None:
+    async def create(self) -> None:
+        """Create the queue before the first note, because the server logs an error for each read of a missing one."""
+        try:
+            await self._declare()
+        except BrokerError as error:
+            if not error.transient:
+                self._failed(error)
+
+    async def _declare(self) -> None:
         queue = self._queue
-        if not self._declared:
+        if not self._declared and not self._off:
             # With an exchange of its own, the user needs no right for the default one.
             async with self._supervisor.declarations(f"declaring queue {queue!r}") as channel:
                 await channel.queue_declare(queue, durable=True, arguments=dict(_ARGUMENTS))
@@ -186,6 +202,10 @@ class Notebook:
                 await channel.queue_bind(queue, queue)
             self._declared = True
             self._publishing.keeper.keep(queue)
+
+    async def _send(self, page: Mapping[str, Note]) -> None:
+        await self._declare()
+        queue = self._queue
         message = Outgoing(name=queue, body=msgspec.msgpack.encode(page), message_id="notes", stored=True)
         failed = await self._publishing.send(queue, "", message, Properties(delivery_mode=_PERSISTENT))
         if isinstance(failed, Rejected) and isinstance(failed.__cause__, BrokerError):
@@ -251,17 +271,26 @@ class Notebook:
                 _merge(notes, _decode(page.body))
             except msgspec.MsgspecError as error:
                 log.warning("a message in queue %r is no page of notes, and is dropped: %s", self._queue, error)
-        taken.set()
-        if kept := _worth_keeping({name: note for name, note in notes.items() if note.count}):
-            try:
+        if self._read_only:
+            await table.give_back()
+        else:
+            taken.set()
+            if await self._rewrite(notes):
+                for page in pages:
+                    await table.end(page)
+            else:
+                await table.give_back()
+        await channel.basic_cancel("lock")
+
+    async def _rewrite(self, notes: Mapping[str, Note]) -> bool:
+        """Publish the notes as one page. Return False if that has failed, or would keep other readers waiting."""
+        try:
+            if kept := _worth_keeping({name: note for name, note in notes.items() if note.count}):
                 async with asyncio.timeout(_PATIENCE / 2):
                     await self._send(kept)
-            except (BrokerError, TimeoutError):
-                await table.give_back()
-                return
-        for page in pages:
-            await table.end(page)
-        await channel.basic_cancel("lock")
+        except (BrokerError, TimeoutError):
+            return False
+        return True
 
 
 async def _ignore(message: object) -> None:

@@ -79,6 +79,10 @@ def name_of(delivery: RabbitDelivery) -> str:
     return digest.hexdigest()
 
 
+def _storable(text: str, size: int) -> str:
+    return text[:size].encode(errors="backslashreplace")[:size].decode(errors="ignore")
+
+
 class Recovery:
     """Decides when the returned messages of one source are delivered. Others wait behind them, in `queue`.
 
@@ -143,6 +147,7 @@ class Recovery:
             ):
                 case.note, self.noted[id(delivery)] = note, case
                 delivery.attempt = max(delivery.attempt, note.count)
+                delivery.last_error = note.error
                 self._crashes_seen |= note.recovered > 1
         return notes
 
@@ -353,7 +358,14 @@ class Recovery:
         self._leave(case)
         self._hold_lane(delivery.lane)
         pause = self._subscription.pump.pause_left(delivery)
-        case.note = Note(delivery.attempt, pause=pause, returned=returns_of(delivery.raw))
+        case.note = Note(
+            delivery.attempt,
+            pause=pause,
+            returned=returns_of(delivery.raw),
+            error=_storable(delivery.last_error, 400),
+            message_id=_storable(delivery.message_id, 255),
+            key=None if delivery.key is None else _storable(delivery.key, 100),
+        )
         self.noted[id(delivery)] = case
         self.notebook.put(case.name, case.note)
 

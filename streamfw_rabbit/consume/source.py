@@ -159,6 +159,8 @@ class RabbitSource(Source):
             self._ladder.forget()  # other parts may have been deleted together with the queue
         if self._plan.exchange is not None and self._plan.declare == "declare":
             self._publishing.learn(self._plan.exchange)
+        if self._recovery is not None and self._subscription.ordered_by is not None:
+            await self._recovery.notebook.create()
         await self._congestion.read_agreement()
         channel = await connection.channel(timeout=self._settings.connect_timeout)
         self._window.begin()

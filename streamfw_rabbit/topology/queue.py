@@ -84,14 +84,14 @@ class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     - `declare`: ``declare`` creates what is missing, and refuses what exists with other arguments (`TopologyMismatch`).
       ``passive`` only checks that it exists. ``off`` does nothing. Default: the broker's option.
     - `prefetch`: highest number of unsettled messages in this process. Default: starts low, and grows with the pace up
-      to the subscriber's limit (1,000). If it cannot change (with an order, one active consumer, or a queue that is
-      deleted with its consumer), it is 100. All these messages may be in memory at once, however large they are.
+      to the subscriber's limit (1,000). With an order or one active consumer it is 512, and grows when a key waits. For
+      a queue that is deleted with its consumer, it is 100. All these messages may be in memory at once.
     - `consumer_priority`: consumers with a higher priority get messages first. From RabbitMQ 4.0 on, the one with the
       highest priority is the active one of a quorum queue.
     - `exclusive_consumer`: no other consumer is allowed.
     - `key`: the key of messages that streamfw has not published: ``routing_key``, or ``header`` for none.
-    - `retry`: whether long pauses use separate queues (``<queue>.retry.<ms>``). If not, or if nothing is declared, the
-      process waits.
+    - `retry`: whether long pauses use separate queues (``<queue>.retry.<ms>``), and attempts are stored in another.
+      If not, or if nothing is declared, the process waits and counts by itself.
 
     The values are checked when the app is built.
     """

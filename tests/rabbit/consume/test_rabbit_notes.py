@@ -78,6 +78,41 @@ async def test_orderly_stops_use_no_attempt_and_leave_no_note(connection: Rabbit
     await book.close()
 
 
+async def test_a_short_retry_without_an_order_keeps_its_count(rabbit: Rabbit) -> None:
+    """It waits in the process, and not in the retry queues."""
+    name, attempts = new_name(), []
+
+    @subscriber(name, group="shop")
+    async def handle(message: Message) -> None:
+        attempts.append(message.attempt)
+        raise Retry(after=0.9)
+
+    for start in range(3):
+        async with app_of(rabbit, handle).running() as app:
+            if not start:
+                await app.publish(name, 1)
+            await eventually(lambda start=start: len(attempts) > start)
+    assert attempts == list(range(1, len(attempts) + 1))
+
+
+async def test_notes_that_may_not_be_stored_stop_no_message(
+    rabbit: Rabbit, other: Raw, caplog: pytest.LogCaptureFixture
+) -> None:
+    name, attempts = new_name(), []
+    await other.declare(f"{name}.shop.retry.1", delivery_limit=5)
+
+    @subscriber(name, group="shop", ordered_by="key")
+    async def handle(message: Message) -> None:
+        attempts.append(message.attempt)
+        if message.attempt < 3:
+            raise Retry(after=0.01)
+
+    async with app_of(rabbit, handle).running() as app:
+        await app.publish(name, 1)
+        await eventually(lambda: attempts == [1, 2, 3])
+    assert caplog.text.count("pauses end with the process") == 1
+
+
 async def test_a_killer_ends_before_the_delivery_limit_ends_all(rabbit: Rabbit, connection: RabbitConnection) -> None:
     """Without attempts=. The note is that of a process that died while the first message ran alone."""
     name, handled = new_name(), []
@@ -109,11 +144,11 @@ async def test_all_consumers_of_an_order_agree_on_a_larger_prefetch(rabbit: Rabb
     handled: dict[str | None, list[int]] = {"hot": [], "other": []}
 
     def new_app() -> App:
-        @subscriber(name, group="shop", ordered_by="key", max_bytes=1_000_000)
+        @subscriber(name, group="shop", ordered_by="key", max_bytes=1_000_000, on_error={OSError: Retry(after=600)})
         async def handle(number: int, message: Message) -> None:
             if message.key == "hot" and not number and waits:
                 attempts.append(message.attempt)
-                raise Retry(after=600)
+                raise OSError("it is away")
             handled[message.key].append(number)
 
         return app_of(rabbit, handle)
@@ -129,6 +164,12 @@ async def test_all_consumers_of_an_order_agree_on_a_larger_prefetch(rabbit: Rabb
         assert prefetch_of(third) > 300
         await third.publish(name, 1, key="other")
         await eventually(lambda: len(handled["other"]) == 2)
+        for _ in range(2):  # listing changes nothing
+            (listed,) = await third.connection("default").retries(pumps_of(third)[0].plan.subscription)
+            assert (listed.key, listed.attempt, listed.holds_key) == ("hot", 2, True)
+            assert time.time() < listed.due <= time.time() + 600
+        assert "OSError: it is away" in listed.error
+        assert pumps_of(third)[0].lanes.largest_wait()[0].last_error == listed.error
     assert (attempts, handled["hot"]) == ([1], [])
     async with connected(rabbit) as connection:
         book = notebook(connection, f"{name}.shop")
