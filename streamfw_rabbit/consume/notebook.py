@@ -31,6 +31,8 @@ from streamfw_rabbit.errors import ChannelGone, NotFound
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.topology.retry_queues import Ladder
 
+from .consumer import may_be_ours
+
 __all__ = ["Note", "Notebook"]
 
 log = logging.getLogger("streamfw.rabbit")
@@ -44,6 +46,8 @@ _MOST_PAGES: Final = 20_000
 _ARGUMENTS: Final[Mapping[str, FieldValue]] = {"x-queue-type": "quorum", "x-delivery-limit": 2**31 - 1}
 _LOCKED: Final = (403, 405)  # by another channel of this connection, and by another connection
 _PERSISTENT: Final = 2
+# Queues over which a connection has ended. They are read on a connection of their own, also by later sources.
+_damaged: Final[set[str]] = set()
 
 
 class Note(msgspec.Struct, frozen=True, array_like=True):
@@ -239,8 +243,10 @@ class Notebook:
         end = time.monotonic() + _PATIENCE
         while True:
             exists = False
+            apart = self._read_only or self._queue in _damaged
+            on = self._supervisor.on_own_connection if apart else self._supervisor.declarations
             try:
-                async with self._supervisor.declarations(f"reading queue {self._queue!r}") as channel:
+                async with on(f"reading queue {self._queue!r}") as channel:
                     await channel.queue_declare(self._queue, passive=True)
                     exists = True
                     await self._join_locked(channel, notes, taken)
@@ -248,6 +254,8 @@ class Notebook:
             except BrokerError as error:
                 if isinstance(error, NotFound) and not exists:
                     return
+                if isinstance(error, ChannelGone) and may_be_ours(error.closed):
+                    _damaged.add(self._queue)
                 locked = isinstance(error, NotFound) or (
                     isinstance(error, ChannelGone) and error.closed.code in _LOCKED
                 )

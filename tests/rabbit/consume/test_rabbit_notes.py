@@ -19,6 +19,7 @@ from streamfw_rabbit.consume.notebook import Note, Notebook
 from streamfw_rabbit.consume.recovery import name_of
 from streamfw_rabbit.topology.declarations import queue_ladder
 from tests.helpers import eventually, pumps_of
+from tests.rabbit.consume.test_rabbit_source import lose_the_data
 from tests.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, outgoing, send
 from tests.services.rabbit import Rabbit
 
@@ -111,6 +112,24 @@ async def test_notes_that_may_not_be_stored_stop_no_message(
         await app.publish(name, 1)
         await eventually(lambda: attempts == [1, 2, 3])
     assert caplog.text.count("pauses end with the process") == 1
+
+
+async def test_damaged_notes_stop_no_message(rabbit: Rabbit) -> None:
+    """Reading them may end the connection, which returns the messages, for which they are read again."""
+    name, handled, go_on = new_name(), [], asyncio.Event()
+
+    @subscriber(name, group="shop", ordered_by="key")
+    async def handle(number: int) -> None:
+        handled.append(number)
+        await go_on.wait()
+
+    async with app_of(rabbit, handle).running() as app:
+        await app.publish(name, 1)
+        await eventually(lambda: handled)
+        await asyncio.to_thread(lose_the_data, rabbit, f"{name}.shop.retry.1")
+        await asyncio.to_thread(rabbit.close_connections)
+        go_on.set()
+        await eventually(lambda: handled == [1, 1])
 
 
 async def test_a_killer_ends_before_the_delivery_limit_ends_all(rabbit: Rabbit, connection: RabbitConnection) -> None:

@@ -977,7 +977,7 @@ def test_what_a_stream_can_do() -> None:
     assert list(broker.mistakes(subscription)) == []
     found = broker.capabilities_of(subscription)
     assert (found.settlement, found.retry, found.release, found.seek) == ("positional", False, False, True)
-    assert found.attempts == "process"
+    assert found.attempts == "durable"
     assert sorted(found.ordered_by) == ["key", "partition"]
     assert not found.transactions
     assert stream.queue_arguments() == {"x-queue-type": "stream"}
