@@ -271,7 +271,8 @@ class Policy:
         outcome = self._within_attempts(message, outcome, error)
         if isinstance(outcome, Retry) and error is not None:
             outcome = Retry(outcome.after, counted=outcome.counted)  # a rule may give all messages the same one
-            outcome.error = one_line(dead_letter(error).reason[:300])
+            place = place_of(error)
+            outcome.error = one_line(summary_of(error, 300)) + (f" at {place}" if place else "")
         if self._told is not None:
             self._told(message, error, outcome, by_rule)
         return outcome

@@ -8,8 +8,10 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Final, NamedTuple
 
-from streamfw.administration import Administration, Detail, Details
-from streamfw.broker import Connection
+import msgspec
+
+from streamfw.administration import Administration, Detail, Details, Retrying, RetryingMessage
+from streamfw.broker import Connection, Subscription
 from streamfw.errors import BrokerError, BrokerUnavailable, Unsupported
 from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.depths import Depth, Place, read_depths, require_data
@@ -19,12 +21,14 @@ from .history import History
 from .service import QueueKey, Service, Subscriber
 from .watching import Pace, Watcher, reason_of
 
-__all__ = ["PATIENCE", "BrokerWatcher", "Point", "Queue"]
+__all__ = ["PATIENCE", "RETRIES", "BrokerWatcher", "Point", "Queue"]
 
 PATIENCE: Final = 10.0  # seconds until a broker counts as silent
 _READING: Final = 120.0  # seconds after which a reading is given up
 _DETAILS: Final = 10.0  # seconds between two readings of details and schedules
 _FEW: Final = 10_000  # waiting messages that are cheap to count
+RETRIES: Final = 50  # that are read of each queue
+_WITH_RETRIES: Final = 20  # queues whose retries are read
 _TREND: Final = 60.0  # seconds over which a trend is taken
 
 
@@ -42,10 +46,12 @@ class Point(NamedTuple):
 
 
 class Queue:
-    """The last status of a queue, and the `history` of its readings. `points`: the recent ones."""
+    """The last status of a queue, and the `history` of its readings. `points`: the recent ones. `retries`: those
+    that its broker lists, without bodies."""
 
     def __init__(self, key: QueueKey, depth: Depth) -> None:
         self.key, self.depth = key, depth
+        self.retries: Sequence[RetryingMessage] = ()
         self.history = History(Point.peak)
         self.points = self.history.recent
 
@@ -179,6 +185,8 @@ class BrokerWatcher(Watcher):
         try:
             async with asyncio.timeout(_READING):
                 self._note(self.asked_at, await read_depths(connection, self.place, self._service.app is not None))
+                if self.viewed and isinstance(connection, Retrying):
+                    await self._read_retries(connection)
                 if began >= self._details_due and (self.viewed or first):
                     await self._read_details(connection)
                     self._details_due = began + _DETAILS
@@ -198,6 +206,23 @@ class BrokerWatcher(Watcher):
             key = QueueKey(self.name, depth.name, depth.group)
             self.queues[key] = earlier.get(key) or Queue(key, depth)
             self.queues[key].add(at, depth)
+
+    def subscription_of(self, key: QueueKey) -> Subscription:
+        """Return the app's subscription to a queue, or a plain one."""
+        declared = (one for one in self.place.subscriptions if (one.name, one.group) == key[1:])
+        return next(declared, None) or Subscription(key.name, key.group)
+
+    async def _read_retries(self, connection: Retrying) -> None:
+        """Read the retries of the queues that may have some, those with the oldest messages first."""
+        queues = [one for one in self.queues.values() if one.key.group and not one.depth.dead_letters]
+        possible = [one for one in queues if one.depth.delayed != 0 or one.depth.in_work != 0]
+        possible.sort(key=lambda one: (-(one.depth.oldest or 0.0), -(one.depth.delayed or 0)))
+        found: dict[QueueKey, Sequence[RetryingMessage]] = {}
+        for queue in possible[:_WITH_RETRIES]:
+            retries = await connection.retries(self.subscription_of(queue.key), RETRIES)
+            found[queue.key] = [msgspec.structs.replace(one, body=b"") for one in retries]
+        for queue in queues:
+            queue.retries = found.get(queue.key, ())
 
     async def _read_details(self, connection: Connection) -> None:
         try:

@@ -12,7 +12,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
-from streamfw.administration import Pausing
+from streamfw.administration import Pausing, Retrying
 
 from .letters import change, requeue_all
 from .pages import asking, dead_letters
@@ -66,9 +66,22 @@ async def _set_paused(site: Site, request: Request, form: QueryParams, *, paused
     return site.redirect(request, "queue", **key._asdict())
 
 
+async def _retry_now(site: Site, request: Request, form: QueryParams) -> Response:
+    broker, key, message_id = site.broker(form), site.key(form), form.get("id", "")
+    async with asking(broker) as connection:
+        done = await Retrying.of(connection).retry_now(broker.subscription_of(key), [message_id])
+    if not done:
+        raise HTTPException(409, "This retry has begun meanwhile, or it waits where the broker cannot end its pause.")
+    logger.info("dashboard: message %r of %r on %s is retried now", message_id, key.name, broker.url)
+    broker.hurry()
+    await site.look(_PATIENCE)
+    return site.redirect(request, "queue", **key._asdict())
+
+
 CHANGES: Final[Mapping[str, Change]] = {
     "requeue": partial(_change_letters, purge=False),
     "purge": partial(_change_letters, purge=True),
+    "retry": _retry_now,
     "pause": partial(_set_paused, paused=True),
     "resume": partial(_set_paused, paused=False),
 }

@@ -13,8 +13,8 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
-from streamfw.administration import Administration, DeadLetters, MessageHistory, Pausing
-from streamfw.broker import Connection, Subscription
+from streamfw.administration import Administration, DeadLetters, MessageHistory, Pausing, Retrying
+from streamfw.broker import Connection
 from streamfw.observe.error_groups import by_error
 from streamfw.observe.messages import group_of
 from streamfw.outbox.outbox import queue_of
@@ -22,6 +22,7 @@ from streamfw.outbox.outbox import queue_of
 from .brokers import BrokerWatcher, Queue
 from .drawing import drawing_of
 from .letters import browse, chosen_by, find, fingerprint, to_confirm
+from .problems import retries_of
 from .rates import Flow
 from .site import Site
 from .watching import reason_of
@@ -89,7 +90,12 @@ async def queue(site: Site, request: Request) -> Response:
         raise HTTPException(404, f"There is no queue {key.name!r} of group {key.group!r}. It may have been removed.")
     flows = {one: flow for one, flow in site.processes.rates.flows.items() if one.queue == key}
     can = {"pause": broker.place.broker.offers(Pausing), "history": broker.place.broker.offers(MessageHistory)}
-    return site.page(request, "queue", broker=broker, key=key, queue=broker.queues.get(key), flows=flows, can=can)
+    can["retry"] = broker.place.broker.offers(Retrying)
+    found = broker.queues.get(key)
+    running = [handler for flow in flows.values() for process in flow.now for handler in process.handlers]
+    running.sort(key=lambda handler: -handler.seconds)
+    lists = {"running": running[:_LETTERS], "retries": retries_of(found, flows.values())[:_LETTERS] if found else []}
+    return site.page(request, "queue", broker=broker, key=key, queue=found, flows=flows, can=can, **lists)
 
 
 async def waiting(site: Site, request: Request) -> Response:
@@ -98,12 +104,10 @@ async def waiting(site: Site, request: Request) -> Response:
     await broker.ready(_PATIENCE)
     if key not in broker.queues:
         raise HTTPException(404, f"There is no queue {key.name!r} of group {key.group!r}.")
-    declared = {(one.name, one.group): one for one in broker.place.subscriptions}
     async with asking(broker) as connection:
-        subscription = declared.get(key[1:]) or Subscription(key.name, key.group)
         administration = Administration.of(connection)
         harmful = getattr(administration, "peek_delivers", False)  # a broker may have only the methods
-        found = None if harmful else await administration.peek(subscription, _MESSAGES)
+        found = None if harmful else await administration.peek(broker.subscription_of(key), _MESSAGES)
     return site.page(request, "waiting", key=key, found=found)
 
 

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from streamfw.http.activity import SubscriberActivity
 from streamfw.http.reports import Report
+from streamfw.observe.diagnosis import Diagnosis, gravest
 from streamfw.observe.metrics import BOUNDS
 
 from .history import History
@@ -71,6 +72,12 @@ class Flow:
     def paused(self) -> int:
         """The number of processes in which it is paused."""
         return sum(one.paused for one in self.now)
+
+    @property
+    def diagnosis(self) -> Diagnosis | None:
+        """Its gravest state over the processes. None if none reports one."""
+        found = [one.diagnosis for one in self.now if one.diagnosis is not None]
+        return gravest(found) if found else None
 
     @property
     def longest(self) -> float:

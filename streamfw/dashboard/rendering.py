@@ -18,6 +18,7 @@ from streamfw.util.quantities import age, counted, number
 
 from .charts import SPANS, SPARK, Chart, chart, depth_series, depth_sparks, flow_series
 from .letters import MOST, fingerprint
+from .problems import WORDS
 
 __all__ = ["link", "templates"]
 
@@ -88,7 +89,7 @@ def templates() -> Environment:
         SPARK=SPARK, chart=chart, depth_series=depth_series, depth_sparks=depth_sparks, flow_series=flow_series
     )
     made.globals.update(messages=messages, ORIGIN=ORIGIN, ORIGIN_ATTEMPT=ORIGIN_ATTEMPT)
-    made.globals.update(ERROR_PLACE=ERROR_PLACE, TRACEBACK=TRACEBACK, MOST=MOST, SPANS=SPANS)
+    made.globals.update(ERROR_PLACE=ERROR_PLACE, TRACEBACK=TRACEBACK, MOST=MOST, SPANS=SPANS, WORDS=WORDS)
     for name in made.list_templates():
         made.get_template(name)
     return made

@@ -185,15 +185,10 @@ def _facts(report: Report) -> dict[str, Any]:
             ("components", health.components),
         )
     }
-    states = {
-        name: {"state": one.state, "reason": one.reason}
-        for name, one in health.states.items()
-        if one.state not in ("idle", "working", "stopped")
-    }
     return {
         "pid": report.pid,
         "responds": report.responds,
         "ready": health.ok,
         "error": health.error,
-        **{kind: found for kind, found in {**details, "states": states}.items() if found},
+        **{kind: found for kind, found in {**details, "states": health.notable_states()}.items() if found},
     }

@@ -122,7 +122,11 @@ class HealthEndpoint:
         if scope["method"] not in ("GET", "HEAD"):
             return await _answer(send, 405, b"", [(b"allow", b"GET, HEAD")])
         told = self._app.health()
-        body = msgspec.json.encode(told if self._details else {"ok": told.ok})
+        facts = msgspec.structs.asdict(told)
+        del facts["states"]  # their reasons name keys and errors of messages, and this endpoint may be public
+        if states := told.notable_states():
+            facts["states"] = {name: {"state": one["state"]} for name, one in states.items()}
+        body = msgspec.json.encode(facts if self._details else {"ok": told.ok})
         headers = [(b"content-type", b"application/json"), (b"cache-control", b"no-store")]
         await _answer(send, 200 if told.ok else 503, body, headers, empty=scope["method"] == "HEAD")
 

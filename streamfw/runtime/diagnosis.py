@@ -11,7 +11,7 @@ import msgspec
 
 from streamfw.broker import Delivery
 from streamfw.errors import BrokerError
-from streamfw.observe.diagnosis import Diagnosis, WaitingRetry, of_retries
+from streamfw.observe.diagnosis import Diagnosis, State, WaitingRetry, of_retries
 from streamfw.util.printable import one_line
 from streamfw.util.quantities import age, counted
 
@@ -112,7 +112,7 @@ def _crowded(pump: Pump) -> Diagnosis | None:
         return Diagnosis("limited", f"{lanes.held} messages wait for a limit {facts}: {advice}", False)
     advice = "mend the failure, set attempts=, or raise held= and max_bytes="
     cause = f"; the last error of message {one_line(first.message_id)}: {first.last_error}" if first.last_error else ""
-    state = "retrying" if first.lane is None else "held"
+    state: State = "retrying" if first.lane is None else "held"
     return Diagnosis(state, f"{lanes.held} messages wait for a retry {facts}: {advice}{cause}", False)
 
 

@@ -49,7 +49,7 @@ async def test_an_operator_finds_requeues_purges_and_pauses(url):
             assert "1 dead letter purged" in text_of(page)
             assert not await letters_of(app, dead)
 
-            await visitor.submit(await visitor.sees("/subscribers", "running"), "pause")
+            await visitor.submit(await visitor.sees("/subscribers", "idle"), "pause")
             await app.publish(name, "later")
             await visitor.sees(f"/queue?name={name}&group={name}", "Waiting 1 ")
             shown = "may count towards their delivery limit" if url.startswith("amqp") else '"later"'

@@ -109,7 +109,7 @@ async def test_the_empty_and_the_loading_state(monkeypatch):
 async def test_a_paused_subscriber_is_the_reason(app):
     async with visiting(app, late=0.001) as visitor:
         await visitor.sign_in()
-        await visitor.submit(await visitor.sees("/subscribers", "running"), "pause")
+        await visitor.submit(await visitor.sees("/subscribers", "idle"), "pause")
         await app.publish("orders", "tea")
         await visitor.sees("/", "orders (shop) has no consumer", "ship is paused.")
         await visitor.submit(await visitor.get("/subscribers"), "resume")
@@ -121,7 +121,7 @@ async def test_failures_and_durations_come_through_the_port(app):
     with serving("127.0.0.1:0", OneProcess(app, asyncio.get_running_loop()), "another token") as port:
         async with visiting(shop(MemoryBroker()), processes=[f"http://127.0.0.1:{port}/"]) as visitor:
             await visitor.sign_in()
-            page = await visitor.sees("/subscribers", "running", f"127.0.0.1:{port}")
+            page = await visitor.sees("/subscribers", "idle", f"127.0.0.1:{port}")
             await app.publish_many("orders", ["no stock"] * 9 + ["tea"])
             await visitor.sees("/subscribers", "ship is failing", "9 of 10 attempts", "≤")
             await visitor.sees("/", "live in the process of the app")

@@ -41,8 +41,8 @@ async def test_a_failure_is_named_with_its_message_error_and_line(order, state):
 
     async with in_state(state, fails, workers=4, backoff=NEVER, ordered_by=order) as app:
         text = reason(app, state)
-    assert "message m0 gets attempt 2 in " in text and "KeyError" in text
-    assert ("key 'tea'" in text) == bool(order) and "\n" not in text
+    assert "message m0 gets attempt 2 in " in text and "KeyError" in text and " in fails" in text
+    assert ("key 'tea'" in text) == bool(order) and "hunter2" not in text and "\n" not in text
 
 
 async def test_a_retry_that_has_succeeded_is_forgotten():

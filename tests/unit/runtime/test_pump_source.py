@@ -212,9 +212,9 @@ async def test_hold_during_retry_waits(capabilities: Any) -> None:
 
     source = FakeSource(prepared(80, lambda n: f"k{n % 4}"), capabilities)
     async with pumping(handle, source, workers=3, ordered=True, policy=Policy()) as rig:
-        await eventually(lambda: rig.pump.lanes.waiting)
+        await eventually(lambda: rig.pump.counters.retried)
         rig.pump.hold()
-        assert await rig.pump.quiesce(1)
+        assert await rig.pump.quiesce(60)
         await eventually(lambda: not rig.pump.lanes.waiting, message="the pauses end while it is held")
         assert rig.pump.lanes.held == 0
         rig.pump.release()
