@@ -7,7 +7,7 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from streamfw.http.reports import Report
-from streamfw.observe.diagnosis import Diagnosis, State, WaitingRetry, gravest, of_queue
+from streamfw.observe.diagnosis import UNREAD, Diagnosis, State, WaitingRetry, gravest, of_queue
 from streamfw.util.quantities import age, counted
 
 from .brokers import PATIENCE, RETRIES, BrokerWatcher, Queue
@@ -24,7 +24,6 @@ WORDS: Final[Mapping[State, str]] = {
     "away": "broker away",
 }
 """The states whose names say too little alone."""
-_UNREAD: Final = 300.0  # seconds; consumers note their presence only now and then
 _FAILING: Final = 0.25  # the share of failed attempts that is pointed out
 _FEW: Final = 5  # fewer failures say nothing about a share
 
@@ -183,7 +182,7 @@ def _cause(queue: Queue, flows: Mapping[str, Flow]) -> str:
         if flow.longest > WINDOW:
             return _running(handler, flow)
     depth = queue.depth
-    if (depth.unread or 0.0) > _UNREAD and not depth.consumers and not depth.in_work:
+    if (depth.unread or 0.0) > UNREAD and not depth.consumers and not depth.in_work:
         return f"A consumer was last seen {age(depth.unread or 0.0)} ago."
     if (trend := queue.trend) is not None and trend < 0:
         return f"At this rate it is empty in {age((depth.waiting or 0) / -trend * 60)}."

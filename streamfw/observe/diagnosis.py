@@ -22,6 +22,8 @@ State: TypeAlias = Literal[
 ]
 STATES: Final[tuple[State, ...]] = get_args(State)
 """The gravest first."""
+UNREAD: Final = 300.0
+"""Seconds without a sign of a consumer until it counts as gone. Consumers note their presence only now and then."""
 
 
 class Diagnosis(msgspec.Struct, frozen=True):
@@ -67,12 +69,14 @@ def of_queue(queue: QueueStatus, retries: Sequence[RetryingMessage] = (), more: 
     """Return the state of a group by what its broker knows. `more`: there may be other retries."""
     if queue.paused:
         return Diagnosis("paused", "the queue is paused until it is resumed")
-    if queue.consumers == 0 and not queue.in_work:
+    gone = queue.consumers == 0 or (queue.consumers is None and (queue.unread or 0.0) > UNREAD)
+    if gone and not queue.in_work:
         return Diagnosis("stopped", "no process reads it", not queue.waiting)
     if retries:
         return of_retries([WaitingRetry.of(one) for one in retries], more)
     if queue.in_work or queue.waiting:
-        return Diagnosis("working", f"{counted(queue.waiting or 0, 'message')} waiting")
+        in_work = "" if queue.in_work is None else f", {queue.in_work:,} in work"
+        return Diagnosis("working", f"{counted(queue.waiting or 0, 'message')} waiting{in_work}")
     return Diagnosis("idle", "no message waits")
 
 

@@ -7,6 +7,7 @@ import pytest
 from streamfw import App, Backoff, subscriber
 from streamfw_redis import RedisBroker
 from streamfw_sqlite import SqliteBroker
+from tests.helpers import eventually
 
 from .kit import text_of, visiting
 
@@ -32,8 +33,8 @@ async def test_a_failing_message_is_named_and_can_be_retried_now(tmp_path, order
         stock["<b>tea"] = 1
         page = await visitor.sees("/queue?name=orders&group=shop", "Waiting for a retry", "anna", "Retry now")
         await visitor.submit(page, "retry")
+        await eventually(lambda: handled == [1])
         await visitor.sees("/", "Nothing is wrong")
-        assert handled == [1]
         assert (await visitor.submit(page, "retry")).status_code == 409
 
 
