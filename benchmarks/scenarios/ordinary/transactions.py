@@ -10,6 +10,9 @@ from typing import Unpack
 
 import asyncpg
 import msgspec
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from benchmarks.common.queue import BODY, GROUP, NAME, Job, Queue
 from benchmarks.harness import Case, Goal, Sample
@@ -17,6 +20,7 @@ from benchmarks.peers.postgres_queues import pgqueuer_table
 from streamfw import App, SharedCommit, subscriber
 from streamfw.declaration import SubscriberOptions
 from streamfw.inbox import Inbox
+from streamfw.orm.sqlalchemy import Sessions
 from streamfw_postgres import Transaction
 
 from .site import Site
@@ -27,7 +31,8 @@ WORKERS, SHARED = 8, 50
 ABOUT = (
     f"*Insert*: {WORKERS} workers insert a row per message, in the transaction that removes the message. By hand: "
     "begin, delete with skip locked, insert and commit, on held connections. pgqueuer is weaker: it commits the insert "
-    "and the end of its job separately, so it may insert twice."
+    "and the end of its job separately, so it may insert twice. *Session*: the same with `add` and `flush` of an "
+    "`AsyncSession`; by hand, the session also deletes the message."
 )
 INSERT = "insert into sold values ($1, $2)"
 TAKE = """
@@ -36,6 +41,15 @@ delete from streamfw.message where id = any(array(
   order by priority, id limit {limit} for update skip locked))
 returning body"""
 decode = msgspec.json.Decoder(Job).decode
+
+
+class _Base(DeclarativeBase): ...
+
+
+class _Sold(_Base):
+    __tablename__ = "sold"
+    id: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
+    quantity: Mapped[int]
 
 
 def cases(site: Site) -> list[Case]:
@@ -55,6 +69,8 @@ def cases(site: Site) -> list[Case]:
         site.case("insert with an inbox: streamfw", partial(_ours, middleware=[Inbox()]), 16_000),
         site.case(f"insert, {SHARED} per commit: streamfw", shared, 120_000, speed(reference=together, at_least=0.7)),
         site.case(together, partial(_by_hand, SHARED), 150_000),
+        site.case("session: streamfw", _our_session, 10_000, speed(reference="session: by hand", at_least=0.9)),
+        site.case("session: by hand", _session_by_hand, 10_000),
     ]
 
 
@@ -66,14 +82,18 @@ class _Sales:
         self._window, self._waiting = site.window(), 0
         self._begun, self._inserted = asyncio.Event(), asyncio.Event()
 
-    async def insert(self, db: asyncpg.Connection, job: Job) -> None:
+    async def insert(self, db: asyncpg.Connection | AsyncSession, job: Job) -> None:
         if self._waiting < WORKERS:
             self._waiting += 1
             if self._waiting == WORKERS:
                 self._window.__enter__()
                 self._begun.set()
             await self._begun.wait()
-        await db.execute(INSERT, job.id, job.quantity)
+        if isinstance(db, AsyncSession):
+            db.add(_Sold(id=job.id, quantity=job.quantity))
+            await db.flush()
+        else:
+            await db.execute(INSERT, job.id, job.quantity)
         self._left -= 1
         if not self._left:
             self._inserted.set()
@@ -134,6 +154,46 @@ async def _ours(site: Site, count: int, **options: Unpack[SubscriberOptions]) ->
     async with _sales(site, count) as sales:
         await Queue(site.direct, sales.sql).load(count)
         async with App(sell, broker=site.dsn).running():
+            return await sales.sample()
+
+
+@asynccontextmanager
+async def _engine(site: Site, **settings: str) -> AsyncIterator[AsyncEngine]:
+    connect = partial(asyncpg.connect, site.dsn, server_settings=settings)
+    engine = create_async_engine("postgresql+asyncpg://", async_creator=connect, pool_size=WORKERS)
+    try:
+        yield engine
+    finally:
+        await engine.dispose()
+
+
+async def _session_by_hand(site: Site, count: int) -> Sample:
+    take = text(TAKE.format(limit=1).replace("$1", ":consumer"))
+
+    async def work() -> None:
+        while True:
+            async with sessions.begin() as session:
+                if (body := await session.scalar(take, {"consumer": queue.consumer})) is None:
+                    return
+                await sales.insert(session, decode(body))
+
+    async with _sales(site, count) as sales, _engine(site, enable_seqscan="off") as engine:
+        queue, sessions = Queue(site.direct, sales.sql), async_sessionmaker(engine)
+        await queue.load(count)
+        async with asyncio.TaskGroup() as workers:
+            for _ in range(WORKERS):
+                workers.create_task(work())
+            return await sales.sample()
+
+
+async def _our_session(site: Site, count: int) -> Sample:
+    @subscriber(NAME, group=GROUP, workers=WORKERS, transactional=True)
+    async def sell(job: Job, session: AsyncSession) -> None:
+        await sales.insert(session, job)
+
+    async with _sales(site, count) as sales, _engine(site) as engine:
+        await Queue(site.direct, sales.sql).load(count)
+        async with App(sell, broker=site.dsn, components=[Sessions(async_sessionmaker(engine))]).running():
             return await sales.sample()
 
 
