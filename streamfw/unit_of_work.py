@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from inspect import isawaitable
-from typing import Final, TypeAlias
+from typing import Final
 
 from streamfw.broker import UnitOfWork
-from streamfw.errors import PublishError, Rejected
+from streamfw.errors import BrokerRefused, PublishError, Rejected
 from streamfw.message import Outgoing
+from streamfw.store.watch import Step
 
-__all__ = ["CURRENT_STEPS", "CURRENT_UNIT", "Step", "Steps", "after_commit", "current_unit", "too_late"]
+__all__ = ["CURRENT_STEPS", "CURRENT_UNIT", "Step", "Steps", "after_commit", "current_unit", "refusals", "too_late"]
 
 logger = logging.getLogger("streamfw")
-Step: TypeAlias = Callable[[], Awaitable[object] | object]
 
 CURRENT_UNIT: Final[ContextVar[UnitOfWork]] = ContextVar("streamfw_unit_of_work")
 """Set by the runtime around transactional handlers only, so it costs nothing elsewhere."""
@@ -37,7 +37,7 @@ class Steps:
 
     def __init__(self) -> None:
         self.committed: bool | None = None
-        self.waiting: list[tuple[Step, Step | None]] = []
+        self.waiting: list[tuple[Step | None, Step | None]] = []
 
     async def run(self, before_each: Callable[[], None] | None = None) -> None:
         """Run every step. The transaction has decided the outcome, so neither an error nor the cancellation by a
@@ -59,22 +59,37 @@ CURRENT_STEPS: Final[ContextVar[Steps]] = ContextVar("streamfw_steps")
 async def after_commit(step: Step, otherwise: Step | None = None) -> None:
     """Call `step` after the transaction of the current handler is committed, or at once if there is no transaction.
 
-    `otherwise` is called instead after a rollback, and after a commit whose answer was lost. Both take no arguments and
-    may be async. They run outside of the transaction, in the order of these calls, before the worker takes its next
-    message. There, an error is logged and does not change the outcome of the message.
+    `otherwise` is called instead after a rollback, also of the savepoint around this call, and after a commit whose
+    answer was lost. Both take no arguments and may be async. They run outside of the transaction, in the order of these
+    calls, before the worker takes its next message. There, an error is logged and does not change the outcome of the
+    message.
     """
     if not callable(step) or not (otherwise is None or callable(otherwise)):
         raise TypeError("after_commit takes functions, not their results: after_commit(lambda: notify(order))")
     steps = CURRENT_STEPS.get(None)
-    if steps is not None and steps.committed is None:
-        steps.waiting.append((step, otherwise))
+    if steps is None or steps.committed is not None:
+        return await _take(step if steps is None or steps.committed else otherwise)
+    try:
+        if (unit := CURRENT_UNIT.get(None)) is not None and unit.loan is not None:
+            await unit.loan.join(for_step=True)
+    except BrokerRefused:
+        steps.waiting.append((otherwise, otherwise))
     else:
-        await _take(step if steps is None or steps.committed else otherwise)
+        steps.waiting.append((step, otherwise))
 
 
 async def _take(step: Step | None) -> None:
     if step is not None and isawaitable(result := step()):
         await result
+
+
+async def refusals(unit: UnitOfWork, messages: Sequence[Outgoing]) -> list[PublishError | None]:
+    """Join the handler's transaction. Return the answers to its messages if that is refused, and otherwise none."""
+    try:
+        await unit.join()
+    except BrokerRefused as error:
+        return [Rejected(str(error), name=m.name, message_id=m.message_id) for m in messages]
+    return []
 
 
 def too_late(messages: Sequence[Outgoing]) -> list[PublishError | None]:

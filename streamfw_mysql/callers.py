@@ -8,6 +8,7 @@ from typing import Final
 
 from streamfw.errors import BrokerError, BrokerRefused, PublishError
 from streamfw.message import Outgoing
+from streamfw.orm.drivers import no_transaction
 from streamfw.outcome import Outcome
 from streamfw.sql.connection import SqlConnection, check_format
 from streamfw.sql.inserts import Inserts
@@ -17,18 +18,17 @@ from streamfw.tables.routes import Answers
 
 from .database import MySqlDatabase
 from .dialect import MySqlDialect
-from .drivers import no_transaction, openers_of, send_on
+from .drivers import mysql_callers, send_on
 from .errors import number
 from .queues import PacketQueues
 from .schema import migrated
 from .session import NOW, MySqlSession
 from .settings import Settings
-from .transaction import FROM_UTC, TO_UTC
+from .transaction import FROM_UTC, IDENTITY, TO_UTC
 
 __all__ = ["CallerTransaction"]
 
-_IDENTITY: Final = "concat_ws(' ', hex(database()), @@hostname, @@port, @@server_id)"
-_FACTS: Final = f"select {_IDENTITY}, {NOW}, @@autocommit, @@max_allowed_packet"
+_FACTS: Final = f"select {IDENTITY}, {NOW}, @@autocommit, @@max_allowed_packet"
 _NO_TABLE: Final = 1146
 
 
@@ -41,14 +41,14 @@ class CallerTransaction(CallerUnit):
     publishes = True
 
     def __init__(self, connection: object, settings: Settings, inserts: Inserts, accepted: set[object]) -> None:
-        self.connection, self._openers = connection, openers_of(connection)
+        self.connection, self._callers = connection, mysql_callers(connection)
         self._settings, self._inserts, self._accepted = settings, inserts, accepted
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `UnitOfWork.publish`. Errors of the driver are raised as they are, like those of the caller's own
         statements."""
-        for opener in self._openers:
-            driver = await opener()
+        for caller in self._callers:
+            driver = await caller.driver()
             session = MySqlSession(partial(send_on, driver))
             ((identity, now, autocommit, packet),) = await session.rows(_FACTS)
             session.note_time(now)
@@ -81,13 +81,13 @@ class CallerTransaction(CallerUnit):
         database = MySqlDatabase(self._settings)
         try:
             await database.begin()
-            if (await database.rows(f"select {_IDENTITY}"))[0][0] != identity:
+            if (await database.rows(f"select {IDENTITY}"))[0][0] != identity:
                 return False
             if self._settings.auto_migrate and await migrated(database):
                 self._accepted.add(identity)
                 return True
         except BrokerError as error:
-            if self.among_several or len(self._openers) > 1:
+            if self.among_several or len(self._callers) > 1:
                 raise ValueError(f"using=: the broker cannot be asked whether this is its database: {error}") from error
         finally:
             await database.close()

@@ -10,6 +10,7 @@ from streamfw.sql.connection import SqlConnection
 from streamfw.sql.inserts import Inserts
 from streamfw.sql.layout import Layout
 from streamfw.sql.rows import SqlRows
+from streamfw.store.sql import SqlStore
 from streamfw.tables.decoding import RowBodies
 from streamfw.tables.options import QueueTable
 from streamfw.tables.source import RowSource
@@ -24,10 +25,11 @@ from .settings import Settings
 __all__ = ["MySqlConnection"]
 
 
-class MySqlConnection(SqlConnection):
+class MySqlConnection(SqlStore, SqlConnection):
     """Created by `MySqlBroker`. `decoders`: of rows that are their own messages, by name and group."""
 
     database: MySqlDatabase
+    orm_drivers = ("asyncmy", "aiomysql", "pymysql", "mysqldb", "MySQLdb")
 
     def __init__(self, settings: Settings, inserts: Inserts, decoders: Mapping[tuple[str, str], RowBodies]) -> None:
         super().__init__(MySqlDatabase(settings), settings.lease, settings.poll, settings.max_body)
@@ -36,6 +38,7 @@ class MySqlConnection(SqlConnection):
     async def begin(self) -> None:
         """See `Connection.begin`."""
         packet = await self.database.begin()
+        await self.database.check_xa()
         self.standard = PacketQueues(self.database.dialect, self._settings.max_body, self.wake, packet, self._inserts)
         if self._settings.auto_migrate:
             await migrated(self.database)
@@ -54,6 +57,14 @@ class MySqlConnection(SqlConnection):
         if not locks_rows(subscription, settings.form):
             return super().new_source(subscription, rows, lease)
         return LockSource(self, self.database, self.standard, subscription, rows, lease, settings)
+
+    def supplies(self, kind: type, pool: bool = False) -> bool:
+        """See `SqlStore.supplies`."""
+        return not pool and not kind.__module__.startswith("sqlalchemy")
+
+    def engine_url(self, blocking: bool) -> Mapping[str, str]:
+        """See `SqlStore.engine_url`."""
+        return {"drivername": "mysql+pymysql" if blocking else "mysql+asyncmy"}
 
     def locked_out(self) -> str | None:
         """See `Connection.locked_out`."""

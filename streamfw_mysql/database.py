@@ -16,9 +16,10 @@ import time
 from typing import Final, TypeVar
 
 from streamfw.brokerkit.leases.table import Failure
-from streamfw.errors import BrokerError, BrokerUnavailable
+from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.sql.database import Database, Work
 from streamfw.store.transactions import Terms
+from streamfw.store.watch import SilenceCheck
 
 from .dialect import MySqlDialect, dialect_of
 from .errors import DEADLOCK, Lost, failure, number
@@ -44,11 +45,34 @@ class MySqlDatabase(Database):
     dialect: MySqlDialect
 
     def __init__(self, settings: Settings) -> None:
-        self.login, self.dialect, self._timeout = Login(settings), MySqlDialect(), settings.command_timeout
+        self.login, self.dialect, self.timeout = Login(settings), MySqlDialect(), settings.command_timeout
         idle = math.ceil(max(settings.lease, 10)) + 1
         self.shared, self._renewing = Pool(self.login, SESSIONS, idle, _OWN), Pool(self.login, 1, idle, _OWN)
         self.claims = Pool(self.login, 10_000, idle, _OWN)
         self.handlers = Pool(self.login, settings.pool_size, _HANDLERS_IDLE, "autocommit = 0")
+        self.size, self.silence = settings.pool_size, SilenceCheck(self.timeout)
+        self.lenders: set[object] = set()  # ORMs that are known to use this database
+        self.has_xa = True
+        self._untold: BrokerError | None = None
+
+    async def check_xa(self) -> None:
+        """Find out whether the server has XA transactions. Clusters of Galera have none."""
+        link, name = await self.shared.take(), f"'streamfw {random.getrandbits(64)}'"
+        try:
+            await link.run(f"xa start {name}; xa end {name}; xa rollback {name}")
+        except BrokerRefused as error:
+            link.abort()
+            self.has_xa, self._untold = False, error
+        finally:
+            self.shared.give(link)
+
+    async def connect(self, blocking: bool) -> object:
+        """See `streamfw.store.sql.Origin`."""
+        link = await self.login.connect(f"wait_timeout = {_HANDLERS_IDLE}, autocommit = 0")
+        if not blocking:
+            return link.driver
+        link.close()  # it has found out whether the server has TLS
+        return await self.login.blocking(_HANDLERS_IDLE)
 
     async def begin(self) -> int:
         """Connect, and choose the dialect. Return ``max_allowed_packet``."""
@@ -74,7 +98,7 @@ class MySqlDatabase(Database):
             pool.give(link)
 
     async def _repeated(self, pool: Pool, work: Work[T], writes: bool = True, waits: bool = True) -> T:
-        until = time.monotonic() + self._timeout
+        until = time.monotonic() + self.timeout
         while True:
             try:
                 return await self._once(pool, work, writes)
@@ -103,7 +127,11 @@ class MySqlDatabase(Database):
 
     def transaction(self, terms: Terms) -> HandlerTransaction:
         """See `Database.transaction`."""
-        return HandlerTransaction(self.handlers, self.login)
+        if self._untold is not None:
+            text = "%s; without XA, a handler that commits by itself writes again at each retry"
+            self.log.warning(text, self._untold)
+            self._untold = None
+        return HandlerTransaction(self, terms.lender)
 
     def failure(self, error: BrokerError) -> Failure | None:
         """See `Database.failure`."""
@@ -111,6 +139,7 @@ class MySqlDatabase(Database):
 
     async def close(self) -> None:
         """See `Database.close`."""
+        await self.silence.close()
         for pool in (self.shared, self._renewing, self.claims, self.handlers):
             pool.close()
         await asyncio.sleep(0)  # transports close their sockets in the next turn

@@ -1,97 +1,96 @@
-"""Sends statements on a connection of another program: any MySQL driver, Django or SQLAlchemy, sync or async.
-
-The libraries are recognised by their attributes. Their errors are raised as they are.
-"""
+"""Sends statements on a connection of another program or of an ORM: any MySQL driver, sync or async."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+import asyncio
+import socket
+from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
-from inspect import isawaitable
-from typing import Any, TypeAlias
+from typing import Any, cast
 
 from streamfw.errors import Unsupported
+from streamfw.orm import base as orm
+from streamfw.orm.drivers import Caller, callers_of, value_of
+from streamfw.store.sql import in_thread
 
+from .errors import READ_ONLY, Lost, is_lost, number, translated
 from .link import Result
 
-__all__ = ["Opener", "no_transaction", "openers_of", "send_on"]
-
-Opener: TypeAlias = Callable[[], Awaitable[Any]]
-"""Returns the connection of a driver, and begins the transaction of its ORM."""
-
-
-def no_transaction() -> ValueError:
-    """Return the error for a connection that commits each statement."""
-    return ValueError("using=: no transaction is open on this connection, so the message could be published without it")
-
-
-async def _value(result: Any) -> Any:
-    return await result if isawaitable(result) else result
+__all__ = ["LentLink", "mysql_callers", "send_on"]
 
 
 async def send_on(driver: Any, statements: Sequence[str]) -> Result:
     """See `Send`. The driver's own cursor may return dictionaries."""
-    cursor = await _value(driver.cursor())
+    cursor = await value_of(driver.cursor())
     try:
         for statement in statements:
-            await _value(cursor.execute(statement))
-        rows = await _value(cursor.fetchall()) if cursor.description else ()
+            await value_of(cursor.execute(statement))
+        rows = await value_of(cursor.fetchall()) if cursor.description else ()
         return Result([[*r.values()] if isinstance(r, dict) else r for r in rows], cursor.rowcount, cursor.description)
     finally:
-        await _value(cursor.close())
+        await value_of(cursor.close())
 
 
-def openers_of(using: Any) -> list[Opener]:
-    """Return the connection, or one for each engine of a session. Raises `Unsupported` for an unknown kind, and
-    `ValueError` without an open transaction."""
-    given = using
-    if hasattr(using, "get_bind"):
-        return _of_session(using() if hasattr(using, "session_factory") else using)  # a scoped one, in this task
-    if hasattr(using, "exec_driver_sql") and _is_mysql(using):
-        return [partial(_of_sqlalchemy, using)]
-    if hasattr(using, "in_atomic_block"):
-        if not using.in_atomic_block:
-            raise no_transaction()
-        using = using.connection
-    if not (hasattr(using, "get_autocommit") and hasattr(using, "cursor")):
+def mysql_callers(using: object) -> list[Caller]:
+    """See `callers_of`."""
+    callers = callers_of(using, ("mysql", "mariadb"))
+    if callers[0].bind is None and not all(hasattr(callers[0].plain, name) for name in ("get_autocommit", "cursor")):
         raise Unsupported(
-            f"using={type(given).__name__}: a connection of asyncmy, aiomysql, PyMySQL, mysqlclient or Django, or a "
+            f"using={type(using).__name__}: a connection of asyncmy, aiomysql, PyMySQL, mysqlclient or Django, or a "
             "session or connection of SQLAlchemy, to the broker's MySQL database is needed"
         )
-    return [partial(_same, using)]
+    return callers
 
 
-async def _same(driver: Any) -> Any:
-    return driver
+class LentLink:
+    """The connection of an ORM, with the methods of `Link` that a transaction uses."""
 
+    def __init__(self, driver: Any, timeout: float) -> None:
+        self.driver, self._timeout, self._aborted = driver, timeout, False
+        self._blocking = not hasattr(driver, "ensure_closed")  # of asyncmy and aiomysql
 
-def _is_mysql(bind: Any) -> bool:
-    return bind.dialect.name in ("mysql", "mariadb")
+    @property
+    def broken(self) -> bool:
+        """See `Link.broken`."""
+        return self._aborted or orm.is_lost(self.driver)
 
+    @property
+    def in_transaction(self) -> bool:
+        """See `Link.in_transaction`. mysqlclient does not tell."""
+        return bool(getattr(self.driver, "server_status", 1) & 1)
 
-def _of_session(session: Any) -> list[Opener]:
-    from sqlalchemy.exc import UnboundExecutionError
+    async def send(self, statements: Sequence[str]) -> Result:
+        """See `Send`. Raises `BrokerError`."""
+        if self.broken:
+            raise Lost("MySQL: the ORM's connection was lost")
+        timer = asyncio.get_running_loop().call_later(self._timeout, self.abort)
+        try:
+            if self._blocking:
+                return await in_thread(lambda: self._send_blocking(statements), self.abort)
+            return await send_on(self.driver, statements)
+        except BaseException as error:
+            if is_lost(error) or number(error) in READ_ONLY:
+                self.abort()
+            if isinstance(error, Exception):
+                raise translated(error, "a statement") from error
+            raise
+        finally:
+            timer.cancel()
 
-    from streamfw.orm.uncommitted import warn_unless_ended
+    def _send_blocking(self, statements: Sequence[str]) -> Result:
+        try:
+            send_on(self.driver, statements).send(None)
+        except StopIteration as end:
+            return cast(Result, end.value)
+        raise TypeError(f"{type(self.driver).__module__} is not a blocking driver")
 
-    plain = getattr(session, "sync_session", session)
-    binds = list((getattr(plain, "binds", None) or getattr(plain, "_Session__binds", {})).values())  # 2.1, or 2.0
-    with suppress(UnboundExecutionError):
-        binds.insert(0, plain.get_bind())
-
-    async def opened(bind: Any) -> Any:
-        connection = await _value(session.connection(bind_arguments={"bind": bind}))
-        warn_unless_ended(plain)
-        return await _of_sqlalchemy(connection)
-
-    if not (openers := [partial(opened, bind) for bind in dict.fromkeys(binds) if _is_mysql(bind)]):
-        raise Unsupported("using=: this session has no engine for MySQL: give it one, or pass one of its connections")
-    return [*openers]
-
-
-async def _of_sqlalchemy(connection: Any) -> Any:
-    plain = getattr(connection, "sync_connection", connection)
-    if not plain.in_transaction():  # otherwise its commit would not reach the driver
-        await _value(connection.begin())
-    return plain.connection.driver_connection
+    def abort(self) -> None:
+        """See `Link.abort`. Closing a blocking connection would free it under a thread that still uses it."""
+        self._aborted = True
+        if not self._blocking:
+            self.driver.close()
+            return
+        with suppress(Exception):  # it is closed already
+            descriptor = getattr(self.driver, "_sock", self.driver).fileno()  # PyMySQL, or mysqlclient
+            with socket.socket(fileno=socket.dup(descriptor)) as twin:
+                twin.shutdown(socket.SHUT_RDWR)

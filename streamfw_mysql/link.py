@@ -94,6 +94,10 @@ class Link:
         finally:
             timer.cancel()
 
+    async def send(self, statements: Sequence[str]) -> Result:
+        """See `Send`."""
+        return (await self.run("\n;".join(statements)))[-1]
+
     async def _query(self, data: bytes) -> None:
         raw = self._raw
         if len(data) < _ONE_PACKET:

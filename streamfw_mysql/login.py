@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import ssl
+from functools import partial
 from typing import Any, Final
 
 import asyncmy
@@ -12,6 +13,7 @@ from asyncmy.constants import CLIENT
 
 from streamfw.brokerkit.secrets import SecretUnavailable, current_tls
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw.store.sql import in_thread
 
 from .errors import DRIVER_ERRORS, refuses_login, translated
 from .link import Link
@@ -68,6 +70,30 @@ class Login:
             raise
         self._admitted, self.refusal = True, None
         return link
+
+    async def blocking(self, idle: int) -> object:
+        """Open a connection of PyMySQL, for the session of a `def` handler. `idle`: its ``wait_timeout``."""
+        import pymysql  # type: ignore[import-untyped]
+
+        s = self._settings
+        ((host, port),) = s.hosts
+        connect = partial(
+            pymysql.connect,
+            host=host.strip("[]"),
+            port=port,
+            unix_socket=s.unix_socket,
+            user=s.username,
+            password=(await s.secret.read(s.connect_timeout)).encode(),
+            database=s.database,
+            ssl=None if self._plain else self._tls(),
+            ssl_disabled=self._plain,
+            client_flag=CLIENT.FOUND_ROWS,
+            connect_timeout=s.connect_timeout,
+            init_command=f"set session wait_timeout = {idle}",
+        )
+        driver = await in_thread(connect)
+        await in_thread(lambda: driver.query("set session transaction isolation level read committed"))
+        return driver
 
     def _refused(self, error: BaseException, doing: str) -> BrokerError:
         ours = translated(error, doing)

@@ -28,8 +28,8 @@ __all__ = ["LockSource", "claims_of", "locks_rows"]
 
 
 def locks_rows(subscription: Subscription, default: Form) -> bool:
-    """Return whether a subscription has the row lock form."""
-    return (getattr(subscription.source, "form", None) or default) == "rowlock"
+    """Return whether a subscription has the row lock form. A shared commit or an ORM cannot take over a row lock."""
+    return (getattr(subscription.source, "form", None) or default) == "rowlock" and not subscription.begins_apart
 
 
 def claims_of(subscription: Subscription, pool_size: int) -> int:
@@ -51,7 +51,7 @@ class _Lock:
     async def claim(self, want: int, inline: int, claim: Claim, spared: Spared) -> list[TableRow]:
         async def work(session: Session) -> list[TableRow]:
             if await self._rows.advance(session):  # others may need those rows before this claim ends
-                await session.run("commit and chain")
+                await session.run(self.transaction.chain)
             return await self._rows.select(session, want, inline, claim, spared)
 
         await self.transaction.connect(self._broke)
@@ -141,7 +141,7 @@ class _InLock(SqlUnit):
         except BaseException:
             await self._close()
             raise
-        self.connection = self.open.connection
+        self.connection, self.watch = self.open.connection, self.open.watch
         return self
 
     async def _finished(self, session: Session) -> None:

@@ -31,11 +31,7 @@ class MySqlSession:
     @classmethod
     def on(cls, link: Link, *first: str) -> MySqlSession:
         """Return a session on one of our connections, which begins with these statements."""
-
-        async def send(statements: Sequence[str]) -> Result:
-            return (await link.run("\n;".join(statements)))[-1]
-
-        return cls(send, *first)
+        return cls(link.send, *first)
 
     def defer(self, *statements: str) -> None:
         """Send statements without values before the next one."""

@@ -1,40 +1,60 @@
 """Transactions that stay open while handlers run.
 
-MySQL ends a transaction without telling its owner: a deadlock rolls it back, and DDL commits it. Later statements then
-begin a new one. So a handler's part begins with a savepoint, and nothing is committed unless that still exists.
+MySQL ends a transaction without telling its owner: a deadlock rolls it back, and DDL or ``BEGIN`` commit it. Later
+statements then begin a new one. In an XA transaction, the server refuses all of those. So a handler has one, which is
+committed in one phase. A handler's part also begins with a savepoint, and nothing is committed without that.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import Final, TypeVar
+import os
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.sql.database import Work
-from streamfw.store.sql import Loan
+from streamfw.store.sql import Lender, Loan
+from streamfw.store.watch import StatementWatch
 
+from .drivers import LentLink
 from .errors import number
 from .link import Link
-from .login import Login
 from .pool import Pool
 from .session import MySqlSession
 
-__all__ = ["FROM_UTC", "TO_UTC", "UTC", "HandlerTransaction", "LongTransaction", "nothing"]
+if TYPE_CHECKING:
+    from .database import MySqlDatabase
+
+__all__ = ["FROM_UTC", "IDENTITY", "TO_UTC", "UTC", "HandlerTransaction", "LongTransaction", "nothing"]
 
 T = TypeVar("T")
 UTC: Final = "time_zone = '+00:00'"
 TO_UTC: Final = f"set @streamfw_zone = @@time_zone, {UTC}"
 FROM_UTC: Final = "set time_zone = @streamfw_zone"
-_NO_SAVEPOINT: Final = 1305
+IDENTITY: Final = "concat_ws(' ', hex(database()), @@hostname, @@port, @@server_id)"
+_SETUP: Final = "set autocommit = 0 /*!80029 , xa_detach_on_prepare = off */"  # or MySQL refuses temporary tables
+_SESSION: Final = "select connection_id() + 0, substring_index(user(), '@', 1)"  # a proxy answers the plain call itself
+_ENDED: Final = (1305, 1399, 1402, 1614)  # no savepoint; refused in an XA transaction; that was rolled back
+_NOT_YOURS: Final = (
+    "the transaction of the message ended within its handler, by a deadlock or a statement: do not begin, commit, "
+    "roll back or run DDL in it, and let the error of a deadlock leave the handler"
+)
+_CANCELLED: Final = "MySQL: a statement of the handler was cancelled, which has ended its transaction"
 
 
 class LongTransaction:
     """A transaction on one connection of `pool`. `before`, `after`: the first and the last statements."""
 
+    _commit: tuple[str, ...] = ("commit",)
+    _rollback: tuple[str, ...] = ("rollback",)
+    chain = "commit and chain"
+
     def __init__(self, pool: Pool, before: tuple[str, ...], after: tuple[str, ...] = ()) -> None:
         self._pool, self._before, self._after = pool, before, after
-        self._link: Link | None = None
+        self._link: Link | LentLink | None = None
         self._turn = asyncio.Lock()
         self._on_end: Callable[[object], None] | None = None
         self._committed = False
@@ -54,11 +74,11 @@ class LongTransaction:
         async with self._turn:
             if self._link is None or self._failed is not None:
                 raise self._failed or BrokerUnavailable("MySQL: the transaction has ended")
-            session = MySqlSession.on(self._link, *self._before, *first, *self._around[0])
+            session = MySqlSession(self._link.send, *self._before, *first, *self._around[0])
             self._before = ()
             try:
                 result = await work(session)
-                await session.flush(*self._around[1], *last)
+                self._answer = await session.flush(*self._around[1], *last)
             except BaseException as error:
                 self._failed = error if isinstance(error, BrokerError) else BrokerUnavailable(f"MySQL: {error!r}")
                 raise
@@ -66,7 +86,7 @@ class LongTransaction:
 
     async def commit(self, last: Work[None] | None, first: tuple[str, ...] = ()) -> None:
         """Run `last`, and commit."""
-        await self.run(last or nothing, first, ("commit", *self._after))
+        await self.run(last or nothing, first, (*self._commit, *self._after))
         self._committed = True
 
     async def close(self) -> None:
@@ -74,15 +94,18 @@ class LongTransaction:
         link, self._link = self._link, None
         if link is None:
             return
-        if self._on_end is not None:
+        if self._on_end is not None and isinstance(link, Link):
             link.ended.remove_done_callback(self._on_end)
         try:
             if self._turn.locked() or (not self._committed and (self._after or self._failed)):
                 link.abort()  # a statement is under way, or the session may keep our variables
             elif not self._committed:
-                await link.roll_back()
+                await link.send(self._rollback)
+        except BrokerError:
+            link.abort()
         finally:
-            self._pool.give(link)
+            if isinstance(link, Link):
+                self._pool.give(link)
 
 
 class HandlerTransaction(LongTransaction):
@@ -91,9 +114,17 @@ class HandlerTransaction(LongTransaction):
     connection: object = None
     loan: Loan | None = None
 
-    def __init__(self, pool: Pool, login: Login) -> None:
-        super().__init__(pool, ("set autocommit = 0",))
-        if not login.in_utc:
+    def __init__(self, database: MySqlDatabase, lender: Lender | None) -> None:
+        super().__init__(database.handlers, (_SETUP,))
+        self._database, self._lender, self.watch = database, lender, StatementWatch()
+        self._session: Sequence[Any] = ()
+        if database.has_xa:
+            name = f"'streamfw {os.urandom(12).hex()}'"
+            self._before += (f"xa start {name}",)
+            self._commit = f"xa end {name}", f"xa commit {name} one phase"
+            self._rollback = f"xa end {name}", f"xa rollback {name}"
+            self.chain = ";".join([*self._commit, self._before[-1]])
+        if lender is not None or not database.login.in_utc:
             self._around = (TO_UTC,), (FROM_UTC,)
 
     async def connect(self, broke: Callable[[], None] | None = None) -> Link:
@@ -102,27 +133,92 @@ class HandlerTransaction(LongTransaction):
         self.connection = link.driver
         return link
 
+    async def _borrow(self, lender: Lender) -> None:
+        self.loan = loan = await lender.lend(self._database)
+        if not hasattr(loan.driver, "get_autocommit"):
+            raise BrokerRefused(f"MySQL: the ORM uses {type(loan.driver).__module__}, which is no driver of MySQL")
+        self._link = link = LentLink(loan.driver, self._database.timeout)
+        self.connection, self.watch = loan.driver, loan.watch
+        if lender not in self._database.lenders:
+            own = await self._database.rows(f"select {IDENTITY}")
+            if (await link.send([f"select {IDENTITY}"])).rows[0][0] != own[0][0]:
+                raise BrokerRefused("MySQL: the ORM's connection does not lead to the broker's database")
+            self._database.lenders.add(lender)
+        # XA cannot continue what a listener of the engine has begun.
+        self._before = (*["commit"] * link.in_transaction, *self._before)
+
     async def begin(self, first: Work[None] | None) -> None:
         """See `OpenTransaction.begin`. It may continue the transaction of a claim."""
-        if self._link is None:
+        if self._lender is not None:
+            await self._borrow(self._lender)
+        elif self._link is None:
             await self.connect()
-        await self.run(first or nothing, ("savepoint streamfw",))
+        await self.run(first or nothing, ("savepoint streamfw",), (_SESSION,))
+        self._session = self._answer.rows[0]
+        self._database.silence.add(self.watch, self._probe)
+        if self.loan is None:
+            vars(self.connection)["query"] = self._query
+
+    async def _query(self, sql: str | bytes, unbuffered: bool = False) -> object:
+        """Every statement of a cursor passes here. Ours are bytes."""
+        query = partial(type(self.connection).query, self.connection, sql, unbuffered)  # type: ignore[attr-defined]
+        if not isinstance(sql, str):
+            return await query()
+        with self.watch.statement(sql):
+            return await query()
+
+    async def _probe(self, still_waits: Callable[[], bool]) -> None:
+        """See `SilenceCheck`. The sessions of other users are not listed."""
+        sql = "select substring_index(user(), '@', 1), (select command = 'Sleep' and time >= ? "
+        sql += "from information_schema.processlist where id = ?)"
+        session, user = self._session
+        ((asking, idle),) = await self._database.rows(sql, [int(self._database.timeout / 2), session])
+        if asking == user and idle != 0 and still_waits() and (link := self._link) is not None:
+            with suppress(BrokerRefused):
+                if idle:
+                    await self._kill()
+            link.abort()
+
+    async def _kill(self) -> None:
+        await self._database.rows(f"kill connection {self._session[0]:d}")
+
+    def explained(self, error: Exception) -> BrokerError | None:
+        """See `OpenTransaction.explained`."""
+        if self.watch.cancelled:
+            return None
+        if self._link is not None and self._link.broken and number(error.__cause__ or error):
+            return BrokerUnavailable(f"MySQL: the connection of a handler's transaction was lost: {error!r:.300}")
+        return BrokerRefused(_NOT_YOURS) if number(error.__cause__ or error) in _ENDED[1:] else None
 
     async def run(self, work: Work[T], first: tuple[str, ...] = (), last: tuple[str, ...] = ()) -> T:
         """See `LongTransaction.run`."""
+        if self.watch.cancelled and self.was_ended():
+            raise BrokerRefused(_CANCELLED)
         try:
             return await super().run(work, first, last)
         except BrokerRefused as error:
-            if number(error) != _NO_SAVEPOINT:
+            if number(error) not in _ENDED:
                 raise
-        raise BrokerRefused(
-            "the transaction of the message ended within its handler, by a deadlock or a statement: do not begin, "
-            "commit, roll back or run DDL in it, and let the error of a deadlock leave the handler"
-        )
+        raise BrokerRefused(_NOT_YOURS)
 
     async def commit(self, last: Work[None] | None, first: tuple[str, ...] = ("release savepoint streamfw",)) -> None:
         """See `OpenTransaction.commit`."""
         await super().commit(last, first)
+
+    async def close(self) -> None:
+        """See `OpenTransaction.close`. The server would go on with a cancelled statement, and keep its locks."""
+        link, loan, self.loan = self._link, self.loan, None
+        self._database.silence.remove(self.watch)
+        if isinstance(link, Link):
+            vars(link.driver).pop("query", None)
+        try:
+            await super().close()
+            if link is not None and link.broken and self.watch.cancelled:
+                with suppress(BrokerError):
+                    await self._kill()
+        finally:
+            if loan is not None:
+                await loan.close(self._committed)
 
     async def undo(self) -> None:
         """Roll back to `begin`. Earlier locks stay."""

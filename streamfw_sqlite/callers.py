@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Sequence
-from inspect import isawaitable
 from typing import Any, TypeVar
 
 from streamfw.errors import BrokerError, BrokerRefused, PublishError, Unsupported
 from streamfw.message import Outgoing
+from streamfw.orm.drivers import callers_of, no_transaction
 from streamfw.outcome import Outcome
 from streamfw.sql.connection import SqlConnection, check_format
 from streamfw.sql.database import Session, Work
@@ -28,10 +28,6 @@ __all__ = ["CallerTransaction"]
 T = TypeVar("T")
 
 
-def _no_transaction(advice: str) -> ValueError:
-    return ValueError(f"using=: no transaction is open, so the message could be published without it: {advice}")
-
-
 class CallerTransaction(CallerUnit):
     """The transaction of a connection that does not belong to streamfw. The caller commits it or rolls it back."""
 
@@ -39,13 +35,9 @@ class CallerTransaction(CallerUnit):
 
     def __init__(self, using: Any, path: str, queues: Queues) -> None:
         self._path, self._queues = path, queues
-        if hasattr(using, "in_atomic_block"):
-            if not using.in_atomic_block:
-                raise _no_transaction("publish inside transaction.atomic()")
-            using = using.connection
-        self.connection = using() if hasattr(using, "session_factory") else using  # a scoped session, in this task
-        if not any(hasattr(self.connection, name) for name in ("get_bind", "exec_driver_sql")):
-            self._check(self.connection)
+        self.connection, self._callers = using, callers_of(using, ("sqlite",))
+        if self._callers[0].bind is None:
+            self._check(self._callers[0].plain)
 
     def _check(self, driver: Any) -> None:
         if isinstance(driver, HandlerConnection):
@@ -56,38 +48,29 @@ class CallerTransaction(CallerUnit):
                 "connection of SQLAlchemy, to the broker's SQLite file is needed"
             )
 
-    async def _driver(self) -> Any:
-        using = self.connection
-        if hasattr(using, "get_bind"):
-            from streamfw.orm.uncommitted import warn_unless_ended
-
-            using = await opening if isawaitable(opening := using.connection()) else opening
-            warn_unless_ended(getattr(self.connection, "sync_session", self.connection))
-        if hasattr(using, "exec_driver_sql"):
-            plain = getattr(using, "sync_connection", using)
-            if not plain.in_transaction():  # otherwise its commit would not reach the driver
-                await opening if isawaitable(opening := using.begin()) else None
-            using = plain.connection.driver_connection
-            self._check(using)
-        return using
-
     async def _run(self, work: Work[T]) -> T:
         """Errors of sqlite3 are raised as they are, like those of the caller's own statements."""
 
-        def run(driver: sqlite3.Connection) -> T:
+        def run(driver: sqlite3.Connection) -> list[T]:
             if not is_file(driver, self._path):
-                raise BrokerRefused(f"using=: this connection leads to another database than SQLite {self._path}")
+                return []
             if not driver.in_transaction:  # sqlite3 begins one with the first write, unless it commits each
                 if driver.isolation_level is None or getattr(driver, "autocommit", None) is True:
-                    raise _no_transaction("execute BEGIN IMMEDIATE first")
+                    raise no_transaction("execute BEGIN IMMEDIATE first")
                 driver.execute("begin immediate")
-            return perform(work, driver)
+            return [perform(work, driver)]
 
-        driver = await self._driver()
-        if isinstance(driver, HandlerConnection):
-            return await driver.call(run)
-        result: T = run(driver) if isinstance(driver, sqlite3.Connection) else await driver._execute(run, driver._conn)
-        return result
+        for caller in self._callers:
+            self._check(driver := await caller.driver())
+            if isinstance(driver, HandlerConnection):
+                results = await driver.call(run)
+            elif isinstance(driver, sqlite3.Connection):
+                results = run(driver)
+            else:
+                results = await driver._execute(run, driver._conn)
+            if results:
+                return results[0]
+        raise BrokerRefused(f"using=: this connection leads to another database than SQLite {self._path}")
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `UnitOfWork.publish`. No process of the app may have run yet, so it creates missing tables."""

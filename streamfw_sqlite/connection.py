@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from streamfw.broker import Subscription
-from streamfw.errors import BrokerRefused, PublishError, Rejected, Unsupported
+from streamfw.errors import BrokerRefused, PublishError, Rejected
 from streamfw.message import Outgoing
 from streamfw.sql.connection import SqlConnection, check_format
 from streamfw.sql.database import Session
@@ -73,10 +73,6 @@ class SqliteConnection(SqlStore, SqlConnection):
     def supplies(self, kind: type, pool: bool = False) -> bool:
         """See `SqlStore.supplies`."""
         return not pool and issubclass(HandlerConnection, kind)
-
-    async def lend_pool(self, blocking: bool) -> object:
-        """See `SqlStore.lend_pool`."""
-        raise Unsupported("SQLite has no pool: open a connection of your own")
 
     def engine_url(self, blocking: bool) -> Mapping[str, str]:
         """See `SqlStore.engine_url`."""

@@ -7,6 +7,9 @@ Theory of operation
 
     While a handler has the write lock, no process can claim anything. So a renewal only reads, and its write is *owed*.
     The transaction pays before it gives up the lock: with its commit, or after a rollback to its first savepoint.
+
+    Other programs wait for the lock with SQLite's busy handler, which looks only every 100 ms. So while the lock is
+    hardly ever free, all processes leave it alone for longer than that, after each full second of their common clock.
 """
 
 from __future__ import annotations
@@ -26,6 +29,7 @@ from streamfw.parameters import UnitConnection
 from streamfw.sql.database import Work
 from streamfw.store.sql import Loan
 from streamfw.store.transactions import Terms
+from streamfw.store.watch import StatementWatch, ended_within
 from streamfw.unit_of_work import current_unit
 
 from .errors import BUSY, code_of
@@ -43,9 +47,11 @@ _ITSELF: Final = (
     "as a request, or a publish through another broker on this file: do that in after_commit, or in a handler without "
     "transactional="
 )
-_ENDED: Final = "the transaction of the message has ended: a handler must not commit it, roll it back, or use it later"
+_BRIEF: Final = 0.003  # seconds with the lock that leave enough gaps by themselves
+_GAP: Final = 0.11
+_COMMIT: Final = "commit -- streamfw"  # a handler's "commit" must not find it prepared, which skips the authorizer
 _NOT_YOURS: Final = (
-    "streamfw ends the transaction of a message: the function must not use commit(), rollback(), executescript() or "
+    "streamfw ends the transaction of a message: a handler must not use commit(), rollback(), executescript() or "
     "`with connection`; put what may fail inside a savepoint"
 )
 
@@ -57,6 +63,39 @@ class Turns:
         self.settings, self.writer, self.file = settings, writer, os.path.realpath(settings.path)
         self.current: SqliteTransaction | None = None
         self._lock = asyncio.Lock()
+        self._since, self._busy = time.time(), 0.0
+        self.guarded: sqlite3.Connection | None = None  # in a handler
+        self._authorized: sqlite3.Connection | None = None
+
+    def guard(self, driver: sqlite3.Connection, own: bool) -> None:
+        """Refuse commits while it is `guarded`. Setting an authorizer discards the prepared statements."""
+        if driver is not self._authorized:
+            driver.set_authorizer(self.authorize)
+            self._authorized = driver if own else self._authorized
+        self.guarded = driver
+
+    def authorize(self, action: int, what: str | None, *_: object) -> int:
+        """See ``sqlite3.Connection.set_authorizer``."""
+        commits = action == sqlite3.SQLITE_TRANSACTION and what == "COMMIT"
+        return sqlite3.SQLITE_DENY if commits and self.guarded is not None else sqlite3.SQLITE_OK
+
+    def lock(self, driver: sqlite3.Connection) -> None:
+        """Take the write lock, in the writer's thread. Django has begun, but without the lock."""
+        began = time.monotonic()
+        self.writer.insist(
+            driver, "update streamfw_format set id = id where 0" if driver.in_transaction else "begin immediate"
+        )
+        self.note_busy(time.monotonic() - began)
+        if int(now := time.time()) != int(self._since):
+            crowded, self._since, self._busy = self._busy > abs(now - self._since) / 2 > _GAP, now, 0.0
+            if crowded:
+                driver.execute(_COMMIT)
+                time.sleep(_GAP)
+                self.writer.insist(driver, "begin immediate")
+
+    def note_busy(self, seconds: float) -> None:
+        """Note a time in which this process had the lock, or waited for it."""
+        self._busy += seconds if seconds > _BRIEF else 0.0
 
     def of_caller(self) -> SqliteTransaction | None:
         """Return the current transaction if the calling task is its handler."""
@@ -88,10 +127,10 @@ class Turns:
 
         def commit() -> T:
             connection = self.writer.connection
-            self.writer.insist(connection, "begin immediate")
+            self.lock(connection)
             try:
                 result = perform(work, connection)
-                connection.execute("commit")
+                connection.execute(_COMMIT)
             except BaseException:
                 connection.rollback()
                 raise
@@ -104,9 +143,10 @@ class SqliteTransaction:
     """See `OpenTransaction`. `moved` is set when it has begun or ended."""
 
     def __init__(self, turns: Turns, terms: Terms) -> None:
-        self._turns, self._writer, self._lender = turns, turns.writer, terms.lender
+        self.turns, self._writer, self._lender = turns, turns.writer, terms.lender
         self.connection: object = HandlerConnection(self)
         self.loan: Loan | None = None
+        self.watch = StatementWatch()
         self.moved = asyncio.Event()
         self._driver: sqlite3.Connection | None = None
         self._owed: list[Work[object]] = []
@@ -115,7 +155,7 @@ class SqliteTransaction:
 
     def locks(self, file: str) -> bool:
         """Return whether it has its turn on this file."""
-        return self._turns.current is self and self._turns.file == file
+        return self.turns.current is self and self.turns.file == file
 
     def owe(self, work: Work[object]) -> bool:
         """Promise to run work before the lock is given up. Return False if this transaction does not have it."""
@@ -129,11 +169,13 @@ class SqliteTransaction:
 
     async def begin(self, first: Work[None] | None) -> None:
         """See `OpenTransaction.begin`."""
-        await self._turns.take(limited=False)
-        self._turns.current = self
+        await self.turns.take(limited=False)
+        self.turns.current = self
         if self._lender is not None:
             await self._writer.call(lambda: None)  # earlier writes come first, because an ORM may take the lock at once
             self.loan = await self._lender.lend(None)
+            self.watch = self.loan.watch
+        self.watch.is_open = lambda: not self.was_ended()
         await self._writer.call(lambda: self._begin(first))
         self._active, self._began = True, time.monotonic()
         self._move()
@@ -141,17 +183,26 @@ class SqliteTransaction:
     def _begin(self, first: Work[None] | None) -> None:
         driver = self._writer.connection
         if self.loan is not None:
-            lent, path = getattr(self.loan.driver, "_conn", self.loan.driver), self._turns.settings.path  # aiosqlite's
+            lent, path = getattr(self.loan.driver, "_conn", self.loan.driver), self.turns.settings.path  # aiosqlite's
             if not isinstance(lent, sqlite3.Connection) or not is_file(lent, path):
                 raise BrokerRefused(f"SQLite {path}: the ORM uses another database: give both the same file")
             driver = lent
         self._driver = driver
-        # Django has begun, but without the lock.
-        locking = "update streamfw_format set id = id where 0" if driver.in_transaction else "begin immediate"
-        self._writer.insist(driver, locking)
+        self.turns.lock(driver)
         if first is not None:
             perform(first, driver)
         driver.execute("savepoint streamfw")
+        self.turns.guard(driver, own=self.loan is None)
+        self._interrupt_orm(driver)
+
+    def _interrupt_orm(self, driver: sqlite3.Connection) -> None:
+        """aiosqlite would go on with a cancelled statement."""
+        driver.set_progress_handler((lambda: self.watch.is_abandoned()) if self.loan else None, 100_000)
+
+    def explained(self, error: Exception) -> BrokerError | None:
+        """See `OpenTransaction.explained`."""
+        denied = not isinstance(error, BrokerError) and code_of(error.__cause__ or error) == sqlite3.SQLITE_AUTH
+        return BrokerRefused(_NOT_YOURS) if denied else None
 
     def was_ended(self) -> bool:
         """See `OpenTransaction.was_ended`. SQLite also ends one by itself, for example on a full disk."""
@@ -159,7 +210,7 @@ class SqliteTransaction:
 
     def _open(self) -> sqlite3.Connection:
         if self._driver is None or self.was_ended():
-            raise BrokerRefused(f"SQLite {self._turns.settings.path}: {_ENDED}")
+            raise ended_within()
         return self._driver
 
     async def call(self, function: Callable[[sqlite3.Connection], T], translate: bool = False) -> T:
@@ -172,7 +223,7 @@ class SqliteTransaction:
             try:
                 return function(driver)
             finally:
-                driver.set_progress_handler(None, 0)
+                self._interrupt_orm(driver)
 
         try:
             return await self._writer.call(run, translate)
@@ -190,28 +241,42 @@ class SqliteTransaction:
         await self._writer.call(lambda: self._commit(last))
 
     def _commit(self, last: Work[None] | None) -> None:
-        driver = self._open()
+        driver, self.turns.guarded = self._open(), None
+        if self.loan is not None:  # it is gone if the driver has begun another transaction
+            driver.execute("release streamfw")
         for work in (*self._owed, *filter(None, [last])):
             perform(work, driver)
-        driver.execute("commit")
+        self._end(driver, _COMMIT)
         self._driver, self._committed, self._owed = None, True, []
 
     def _roll_back(self) -> None:
-        driver = self._driver
+        driver, self.turns.guarded = self._driver, None
         try:
             if driver is not None and self._owed and driver.in_transaction:
                 driver.execute("rollback to streamfw")
                 self._commit(None)
+                driver = None
         finally:
             self._driver, self._committed = None, False
             if driver is not None:
-                driver.rollback()
+                self._end(driver, "rollback")
+
+    def _end(self, driver: sqlite3.Connection, sql: str) -> None:
+        """With ``autocommit=True`` the driver's methods do nothing, and with False they need an open transaction."""
+        if driver.in_transaction:
+            driver.execute(sql)
+        if self.loan is not None:
+            driver.set_authorizer(None)
+            driver.set_progress_handler(None, 0)
+        if getattr(driver, "autocommit", None) is False:
+            driver.execute("begin")
 
     async def close(self) -> None:
         """See `OpenTransaction.close`."""
-        if self._turns.current is not self:
+        if self.turns.current is not self:
             return
         self._active = False
+        self.turns.note_busy(time.monotonic() - self._began if self._began else 0.0)
         if self._committed and self.loan is None and time.monotonic() - self._began < _LONG:
             self._leave()
         else:
@@ -224,16 +289,16 @@ class SqliteTransaction:
                     await self._writer.call(self._roll_back)
             for work in self._owed:  # SQLite or the ORM had ended the transaction
                 with suppress(BrokerError):  # the next renewal reports it
-                    await self._turns.write(work)
+                    await self.turns.write(work)
             if self._began and time.monotonic() - self._began >= _LONG:
                 await asyncio.sleep(0.003)
         finally:
             self._leave()
             if self.loan is not None:  # its hooks may publish
-                await self.loan.end(self._committed)
+                await self.loan.close(self._committed)
 
     def _leave(self) -> None:
-        self._turns.leave()
+        self.turns.leave()
         self._move()
 
 
@@ -251,11 +316,11 @@ class HandlerConnection:
             cursor.fetchall()
             return cursor.rowcount
 
-        return await self._transaction.call(run)
+        return await self._watched(run, sql)
 
     async def executemany(self, sql: str, rows: Iterable[Values]) -> int:
         """Execute a statement for each row of values."""
-        return await self._transaction.call(lambda driver: driver.executemany(sql, rows).rowcount)
+        return await self._watched(lambda driver: driver.executemany(sql, rows).rowcount)
 
     async def fetch(self, sql: str, values: Values = ()) -> list[sqlite3.Row]:
         """Return the rows of a statement."""
@@ -265,15 +330,19 @@ class HandlerConnection:
             cursor.row_factory = sqlite3.Row
             return cursor.execute(sql, values).fetchall()
 
-        return await self._transaction.call(run)
+        return await self._watched(run, sql)
 
     async def call(self, function: Callable[[sqlite3.Connection], T]) -> T:
         """Call a blocking function with the connection of sqlite3, in its thread. It cannot end the transaction:
         that raises `BrokerRefused`. Its ``row_factory`` and ``text_factory`` last until it returns."""
-        return await self._transaction.call(lambda driver: _guarded(function, driver))
+        return await self._watched(lambda driver: _guarded(function, driver, self._transaction.turns))
+
+    async def _watched(self, function: Callable[[sqlite3.Connection], T], sql: str = "") -> T:
+        with self._transaction.watch.statement(sql):
+            return await self._transaction.call(function)
 
 
-def _guarded(function: Callable[[sqlite3.Connection], T], driver: sqlite3.Connection) -> T:
+def _guarded(function: Callable[[sqlite3.Connection], T], driver: sqlite3.Connection, turns: Turns) -> T:
     """Call a function of the service. After a commit of its own, each retry would repeat its writes."""
     factories = driver.row_factory, driver.text_factory
     driver.set_authorizer(lambda action, *_: sqlite3.SQLITE_DENY if action == sqlite3.SQLITE_TRANSACTION else 0)
@@ -286,7 +355,7 @@ def _guarded(function: Callable[[sqlite3.Connection], T], driver: sqlite3.Connec
     except StopIteration as error:  # a future cannot carry it, so the handler would wait for ever
         raise RuntimeError("the function raised StopIteration") from error
     finally:
-        driver.set_authorizer(None)
+        driver.set_authorizer(turns.authorize)
         driver.row_factory, driver.text_factory = factories
 
 

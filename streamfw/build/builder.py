@@ -60,7 +60,7 @@ from .placement import placement_mistakes, run_elsewhere
 from .pools import Pools
 from .signature import Compiled, compile_call, returned
 from .table_routes import route_publisher, route_subscriber, routes_of
-from .transactions import TransactionUse, store_of
+from .transactions import TransactionUse, store_of, with_middleware
 from .wrappers import in_a_task, publishing, putting_aside
 
 __all__ = ["Builder"]
@@ -448,7 +448,9 @@ class Builder:
             compiled.names["_answer"] = answer  # used if the handler returns nothing
         using = self._user(d, subscription, capabilities)
         layers = handler_layers(self._middleware_of(d), using)
-        call = (compose if d.batch is None else compose_batch)(call, layers)
+        call = with_middleware(
+            d, using, call, lambda inner: (compose if d.batch is None else compose_batch)(inner, layers)
+        )
         if d.task_per_message:
             call = in_a_task(call)
         aside = putting_aside(subscription, partial(self._connection, d.broker))

@@ -17,6 +17,10 @@ from .transactions import store_of
 __all__ = ["Pools"]
 
 
+def _has_pool(broker: Broker) -> bool:
+    return SqlStore.of(broker.new_connection()).has_pool
+
+
 class Pools(Component):
     """Fills the parameters that are marked with `Borrowed`, when the brokers are connected."""
 
@@ -31,7 +35,7 @@ class Pools(Component):
         blocking = place_of(d.handler, d.run_in) == "thread"
         for parameter, (kind, marker) in compiled.pools.items():
             named = {name: one for name, one in self._brokers.items() if marker.broker in (None, name)}
-            stores = [name for name, one in named.items() if one.offers(SqlStore)]
+            stores = [name for name, one in named.items() if one.offers(SqlStore) and _has_pool(one)]
             stores = [name for name in (store_of(d), d.broker) if name and name in stores][:1] or stores
             if marker.blocking != blocking:
                 yield f"parameter {parameter!r}: an `async def` handler takes a Pool, and a `def` handler a SyncPool"

@@ -20,6 +20,7 @@ from streamfw.middleware import Call
 from streamfw.orm.base import SESSION, Orm, beside_memory
 from streamfw.outcome import ACK, SETTLED
 from streamfw.runtime.plan import Sharing
+from streamfw.runtime.repeats import undoing_failed_calls
 from streamfw.runtime.transaction import in_transaction
 from streamfw.store.sql import SqlStore
 from streamfw.store.transactions import Transactions, UnitOfWork
@@ -28,7 +29,7 @@ from streamfw.util.functions import place_of
 from .signature import Compiled
 from .unit_types import session_base, sessions_of
 
-__all__ = ["TransactionUse", "store_of"]
+__all__ = ["TransactionUse", "store_of", "with_middleware"]
 
 _IN_TESTS = "TestApp(app, transaction=a function that gives an async context manager), or use Postgres (live=True)"
 
@@ -36,6 +37,13 @@ _IN_TESTS = "TestApp(app, transaction=a function that gives an async context man
 def store_of(d: Declaration) -> str | None:
     """Return the broker in whose transaction a handler runs."""
     return d.broker if d.transactional is True else d.transactional or None
+
+
+def with_middleware(d: Declaration, using: UsingSubscriber, call: Call, composed: Callable[[Call], Call]) -> Call:
+    """Return `call` inside its middleware, which runs in its transaction."""
+    if d.transactional and not all(isinstance(one, Inbox) for one in using.middleware):
+        return undoing_failed_calls(call, composed)
+    return composed(call)
 
 
 class TransactionUse:
@@ -91,7 +99,7 @@ class TransactionUse:
             yield f"transactional={name!r}: that broker has no transactions for others; one on Postgres has"
         elif (d.commit or orm or sessions) and not (store.offers(SqlStore) or isinstance(store, MemoryBroker)):
             what = "commit=" if d.commit else "an ORM"
-            yield f"{what} needs a transaction in Postgres: name a broker there, as in transactional='db'"
+            yield f"{what} needs a transaction in Postgres, MySQL or SQLite: name its broker, as in transactional='db'"
         elif place_of(d.handler, d.run_in) == "thread" and not (orm or sessions):
             yield (
                 "transactional=True needs an `async def` handler, or an ORM: one that runs in a thread takes a Session "
@@ -101,6 +109,8 @@ class TransactionUse:
             yield f"memory has no database for its session: pass App(components=[Sessions(maker)]), {_IN_TESTS}"
         elif orm is not None and orm.driver == "psycopg" and find_spec("psycopg") is None:
             yield "a Session needs psycopg 3: pip install 'psycopg[binary]'"
+        elif orm is not None and orm.driver == "pymysql" and find_spec("pymysql") is None:
+            yield "a Session on MySQL needs PyMySQL: pip install pymysql"
         elif orm is not None and orm.driver == "aiosqlite" and find_spec("aiosqlite") is None:
             yield "an AsyncSession on SQLite needs aiosqlite: pip install aiosqlite"
 

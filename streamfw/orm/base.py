@@ -14,7 +14,7 @@ from streamfw.store.sql import Loan, Origin, SqlStore
 from streamfw.store.transactions import Terms, Transactions, UnitOfWork
 from streamfw.unit_of_work import CURRENT_UNIT
 
-__all__ = ["SESSION", "Orm", "beside_memory", "on_loan", "rolled_back"]
+__all__ = ["SESSION", "Orm", "beside_memory", "is_lost", "on_loan"]
 
 SESSION: Final = object()
 """Stands for the session among the arguments of a handler, until `Loan.call` has made it."""
@@ -48,7 +48,8 @@ class Orm(Component, ABC):
             raise
         except Exception as error:
             text = str(error).partition("\n")[0][:300]
-            raise BrokerUnavailable(f"the ORM has no connection: {type(error).__name__}: {text}") from error
+            kind = BrokerRefused if isinstance(error, TypeError | AttributeError | ImportError) else BrokerUnavailable
+            raise kind(f"the ORM has no connection: {type(error).__name__}: {text}") from error
 
     def check(self, use: ComponentUse) -> Iterable[str]:
         """See `Component.check`."""
@@ -81,11 +82,11 @@ def on_loan(handler: Callable[..., object]) -> Callable[..., object]:
     return call
 
 
-def rolled_back(savepoint: str) -> BrokerRefused:
-    """Return the error for a handler that has gone on after a rollback."""
-    return BrokerRefused(
-        f"the transaction of the message was rolled back within its handler: put what may fail inside {savepoint}"
-    )
+def is_lost(driver: object) -> bool:
+    """Return whether the connection of a driver has ended. The ORM does not see the errors of the store's statements,
+    and would keep it for ever."""
+    closed = getattr(driver, "closed", False) or getattr(driver, "is_closed", bool)()  # psycopg, asyncpg
+    return bool(closed or getattr(driver, "_stream_broken", False) or not getattr(driver, "open", True))  # MySQL's
 
 
 @asynccontextmanager

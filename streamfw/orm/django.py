@@ -6,19 +6,25 @@ own, which replaces that of a thread while the thread works for it.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
 
 from django.db import connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.signals import connection_created
 
 from streamfw.component import ComponentUse
-from streamfw.orm.base import Orm, rolled_back
+from streamfw.orm.base import Orm, is_lost
 from streamfw.outcome import Ack, as_outcome
 from streamfw.store.sql import Loan, Origin, in_thread
+from streamfw.store.watch import StatementWatch, ended_within
+from streamfw.unit_of_work import current_unit
 
 __all__ = ["Database"]
+
+log = logging.getLogger("streamfw")
 
 
 class Database(Orm):
@@ -63,6 +69,7 @@ class _AtomicLoan(Loan):
     def __init__(self, connection: BaseDatabaseWrapper, give_back: Callable[[BaseDatabaseWrapper], None]) -> None:
         self._connection, self._give_back = connection, give_back
         self._atomic = transaction.atomic(using=connection.alias)
+        self.watch, self._earlier_hooks = StatementWatch(), 0
 
     @contextmanager
     def _in_this_thread(self) -> Generator[None, None, None]:
@@ -80,14 +87,29 @@ class _AtomicLoan(Loan):
 
     def call(self, handler: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> object:
         """See `Loan.call`."""
-        with self._in_this_thread():
+        self._earlier_hooks = len(self._connection.run_on_commit)
+        with self._in_this_thread(), self._connection.execute_wrapper(self._watched):
             try:
                 result = handler(*args, **kwargs)
             except Ack as raised:
                 result = raised
         if self._connection.needs_rollback and isinstance(as_outcome(result), Ack | None):
-            raise rolled_back("transaction.atomic()")
+            raise ended_within("transaction.atomic()")
         return result
+
+    def _watched(self, execute: Callable[..., object], sql: object, *rest: object) -> object:
+        with self.watch.statement(sql if isinstance(sql, str) else ""):
+            return execute(sql, *rest)
+
+    async def join(self, for_step: bool = False) -> None:
+        """See `Loan.join`. Django begins its savepoints at once."""
+        if self._connection.needs_rollback:
+            raise ended_within("transaction.atomic()")
+
+    async def forget_call(self) -> None:
+        """See `Loan.forget_call`."""
+        self._connection.needs_rollback = False
+        del self._connection.run_on_commit[self._earlier_hooks :]
 
     async def end(self, commit: bool) -> None:
         """See `Loan.end`."""
@@ -107,5 +129,32 @@ class _AtomicLoan(Loan):
                 with self._in_this_thread():
                     self._atomic.__exit__(None if commit else Exception, None, None)
         finally:
-            if not opened or getattr(connection, "pool", None) or getattr(connection.connection, "closed", False):
+            if not opened or getattr(connection, "pool", None) or is_lost(connection.connection):
                 connection.close()
+
+
+def _on_connect(connection: BaseDatabaseWrapper, **_: object) -> None:
+    if _warn_if_outside not in connection.execute_wrappers:
+        connection.execute_wrappers.insert(0, _warn_if_outside)  # `execute_wrapper` removes the last one
+
+
+def _warn_if_outside(execute: Callable[..., object], sql: object, *rest: object) -> object:
+    """Django runs the queries of async code in a thread of its own, whose connection is in no handler's transaction."""
+    unit = current_unit()
+    if unit is not None and unit.watch is not None and not isinstance(unit.loan, _AtomicLoan):
+        words = str(sql).split(maxsplit=3)[:3]
+        if words and words[0].lower() in ("insert", "update", "delete"):
+            _warn_once(" ".join(words))
+    return execute(sql, *rest)
+
+
+@cache
+def _warn_once(statement: str) -> None:
+    log.warning(
+        "a transactional handler has written with Django's ORM outside of its transaction (%r), so a retry writes "
+        "again: make it a `def` handler without a session",
+        statement,
+    )
+
+
+connection_created.connect(_on_connect)

@@ -13,22 +13,24 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
-from sqlalchemy import URL, Connection, Engine, create_engine, event
+from sqlalchemy import URL, Engine, __version__, create_engine, event, inspect
 from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.exc import InvalidRequestError
-from sqlalchemy.orm import Session, sessionmaker
+from sqlalchemy.orm import Session, SessionTransaction, sessionmaker
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from streamfw.component import ComponentUse
 from streamfw.errors import BrokerRefused
 from streamfw.outcome import Ack, as_outcome
 from streamfw.store.sql import Loan, Origin, SqlStore, in_thread
+from streamfw.store.watch import StatementWatch, ended_within
 
-from .base import SESSION, Orm, rolled_back
+from .base import SESSION, Orm, is_lost
+from .lent import LentConnection
 
 if TYPE_CHECKING:  # it needs greenlet
     from sqlalchemy.ext.asyncio import AsyncEngine, async_sessionmaker
@@ -36,6 +38,7 @@ if TYPE_CHECKING:  # it needs greenlet
 __all__ = ["Sessions"]
 
 Maker: TypeAlias = "async_sessionmaker[Any] | sessionmaker[Any]"
+_OLDEST: Final = "2.0.16"  # its async engines take connections that we have opened
 
 
 class Sessions(Orm):
@@ -88,8 +91,14 @@ class BrokerSessions(Sessions):
     def __init__(self, kind: type, store: str, connection: SqlStore) -> None:
         super().__init__(sessionmaker(class_=kind, expire_on_commit=False), store)
         parts, self._setup = connection.engine_url(self._blocking), connection.engine_setup()
-        self._url = None if parts is None else URL.create(parts["drivername"], database=parts["database"])
-        self.driver = self._url.get_driver_name() if self._url else "psycopg" if self._blocking else "asyncpg"
+        self._url = URL.create(parts["drivername"], database=parts.get("database"))
+        self.driver = self._url.get_driver_name()
+
+    def check(self, use: ComponentUse) -> Iterable[str]:
+        """See `Component.check`."""
+        if not self._blocking and self._url.database is None and _numbers(__version__) < _numbers(_OLDEST):
+            yield f"SQLAlchemy {__version__} is too old: pip install 'sqlalchemy[asyncio]>={_OLDEST}'"
+        yield from super().check(use)
 
     async def _lend(self, origin: Origin | None) -> Loan:
         if not self._engines():
@@ -97,10 +106,10 @@ class BrokerSessions(Sessions):
         return await super()._lend(origin)
 
     def _new_engine(self, origin: Origin | None) -> Engine | AsyncEngine:
-        if self._url is not None:
+        if self._url.database is not None:
             return self._engine_at(self._url)
         assert origin is not None, "refused at build"
-        url, loop = f"postgresql+{self.driver}://", asyncio.get_running_loop()
+        url, loop = self._url, asyncio.get_running_loop()
         if self._blocking:
             return create_engine(
                 url,
@@ -111,10 +120,8 @@ class BrokerSessions(Sessions):
 
         def connect() -> object:  # `async_creator` would ignore the size of the cache
             driver = await_only(opening := loop.create_task(origin.connect(False)))
-            size = 0 if getattr(driver, "pooled", False) else 100
-            return engine.dialect.loaded_dbapi.connect(
-                async_creator_fn=lambda: opening, prepared_statement_cache_size=size
-            )
+            uncached = {"prepared_statement_cache_size": 0} if getattr(driver, "pooled", False) else {}
+            return engine.dialect.loaded_dbapi.connect(async_creator_fn=lambda: opening, **uncached)
 
         engine = create_async_engine(url, creator=connect, pool_size=origin.size)
         return engine
@@ -140,29 +147,46 @@ class BrokerSessions(Sessions):
             await self._run(getattr(engine, "sync_engine", engine).dispose)
 
 
+def _numbers(version: str) -> list[int]:
+    return [int(part) for part in version.split(".") if part.isdigit()]
+
+
+def _begin_at_once(session: Session, nested: bool = False) -> SessionTransaction:
+    """SQLAlchemy would send ``SAVEPOINT`` only with its own next statement."""
+    transaction = type(session).begin(session, nested=nested)
+    if nested:
+        session.connection()
+    return transaction
+
+
 class _SessionLoan(Loan):
     """Uses the blocking API throughout. For an async engine, that runs in a greenlet, as in SQLAlchemy itself."""
 
     def __init__(self, maker: Maker, blocking: bool) -> None:
         self._maker, self._blocking = maker, blocking
-        self._stack = ExitStack()
+        self._run = in_thread if blocking else greenlet_spawn
+        self._stack, self.watch = ExitStack(), StatementWatch()
         self._flushed: list[Session] = []
+        self._session: Session | None = None  # while its handler runs
+        self._failed: Session | None = None
+        self._read_later = False
 
     def open(self, engine: Engine | AsyncEngine) -> None:
-        self._bind = bind = engine.connect()
-        connection = bind if isinstance(bind, Connection) else await_only(bind.start()).sync_connection
-        assert connection is not None
-        self._connection = self._stack.enter_context(connection)
-        # Inside this context, SQLAlchemy refuses to begin another transaction after a rollback by the handler.
-        self._transaction = self._stack.enter_context(connection.begin())
-        self._stack.callback(self._transaction.close)
+        self._connection = connection = LentConnection(engine if isinstance(engine, Engine) else engine.sync_engine)
+        self._stack.enter_context(connection)
+        self._bind: object = connection
+        if not self._blocking:
+            from sqlalchemy.ext.asyncio import AsyncConnection
+
+            self._bind = AsyncConnection(cast("AsyncEngine", engine), connection)
+        self._transaction = connection.begin()
         self.driver, self._adapter = connection.connection.driver_connection, connection.connection.dbapi_connection
         self._stack.callback(self._discard_if_lost)
         self.isolation = level if isinstance(level := getattr(self._adapter, "isolation_level", None), str) else None
+        connection.watch = self.watch
 
     def _discard_if_lost(self) -> None:
-        """SQLAlchemy does not see the errors of the store's statements, and would keep a lost connection for ever."""
-        if getattr(self.driver, "closed", False) or getattr(self.driver, "is_closed", bool)():
+        if is_lost(self.driver):
             self._connection.invalidate()
 
     def begun(self, transaction: object) -> None:
@@ -176,7 +200,9 @@ class _SessionLoan(Loan):
         session = self._maker(bind=self._bind, binds=None, join_transaction_mode="rollback_only")
         plain = cast(Session, getattr(session, "sync_session", session))
         vars(plain)["get_bind"] = lambda *_, **__: self._connection  # a routing session must not leave the transaction
+        vars(plain)["begin"] = partial(_begin_at_once, plain)
         self._stack.callback(plain.close)
+        self._session, self._read_later = plain, False
         bound = partial(
             handler,
             *(session if one is SESSION else one for one in args),
@@ -188,6 +214,8 @@ class _SessionLoan(Loan):
             result = bound()
         except (Ack, InvalidRequestError) as raised:
             result = raised
+        finally:
+            self._session, self._failed = None, plain
         return self._flush(plain, result)
 
     async def _call_async(self, handler: Callable[[], Awaitable[object]], session: Session) -> object:
@@ -195,6 +223,8 @@ class _SessionLoan(Loan):
             result = await handler()
         except (Ack, InvalidRequestError) as raised:
             result = raised
+        finally:
+            self._session, self._failed = None, session
         return await greenlet_spawn(self._flush, session, result)
 
     def _flush(self, session: Session, result: object) -> object:
@@ -202,21 +232,55 @@ class _SessionLoan(Loan):
             return result
         error = result if isinstance(result, InvalidRequestError) else None
         if not self._transaction.is_active:
-            raise rolled_back("session.begin_nested()") from error
+            raise ended_within("session.begin_nested()") from error
         if error is not None:
             raise error
+        if self._read_later:
+            _load_expired(session)
         if (transaction := session.get_transaction()) is not None:
             transaction._prepare_impl()  # the first half of a commit: `before_commit` listeners, and the flush
             self._flushed.append(session)
         return result
 
+    async def join(self, for_step: bool = False) -> None:
+        """See `Loan.join`. As with ``using=``, the session provides its connection, and runs its listeners."""
+        session = self._session
+        if not self._transaction.is_active or (session is not None and not session.is_active):
+            raise ended_within("session.begin_nested()")
+        if session is not None:
+            self._read_later |= for_step
+            await self._run(session.connection)
+
+    async def forget_call(self) -> None:
+        """See `Loan.forget_call`."""
+        await self._run(self._forget_call)
+
+    def _forget_call(self) -> None:
+        if self._failed is not None:
+            self._failed.close()
+        if not self._transaction.is_active and not self._connection.invalidated:
+            self._connection.rollback()
+            self._transaction, self._connection.rolled_back = self._connection.begin(), False
+
     async def end(self, commit: bool) -> None:
         """See `Loan.end`."""
-        await (in_thread if self._blocking else greenlet_spawn)(partial(self._end, commit))
+        await self._run(partial(self._end, commit))
 
     def _end(self, commit: bool) -> None:
         with self._stack:
+            if hasattr(self, "_connection"):
+                self._connection.watch = None
             if commit:
                 self._transaction.commit()
                 for session in reversed(self._flushed):  # the stack goes on after an error of a listener
+                    session.expire_on_commit = False  # once it is closed, nothing could be loaded again
                     self._stack.callback(session.commit)
+
+
+def _load_expired(session: Session) -> None:
+    """Load what a step may read after the commit, because the session is closed then."""
+    session.flush()
+    for one in list(session):
+        if names := inspect(one).expired_attributes:
+            with suppress(InvalidRequestError):  # its row is gone
+                session.refresh(one, list(names))

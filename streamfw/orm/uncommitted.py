@@ -1,6 +1,6 @@
-"""Warns of a session of SQLAlchemy that publishes and ends without commit or rollback.
+"""Warns of a session or connection of SQLAlchemy that publishes and ends without commit or rollback.
 
-A session begins a transaction by itself, also after ``commit()``, and closing it discards that silently.
+Both begin a transaction by themselves, also after ``commit()``, and closing them discards that silently.
 """
 
 from __future__ import annotations
@@ -9,17 +9,31 @@ import logging
 import weakref
 from typing import Final
 
-from sqlalchemy import event
+from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction
 
-__all__ = ["warn_unless_ended"]
+__all__ = ["warn_if_closed", "warn_unless_ended"]
 
 log = logging.getLogger("streamfw")
 _WARNING: Final = "streamfw.uncommitted"
 _TEXT: Final = (
-    "using=: a session was closed without commit or rollback, so the messages that it published are discarded: publish "
-    "before session.commit(), or commit again"
+    "using=: a {0} was closed without commit or rollback, so the messages that it published are discarded: publish "
+    "before {0}.commit(), or commit again"
 )
+
+
+def warn_if_closed(connection: Connection) -> None:
+    """Watch the transaction that a publish has begun. No event tells its rollback from that of ``close()``."""
+    owner, warning = weakref.ref(connection), weakref.finalize(connection, log.warning, _TEXT.format("connection"))
+
+    def close() -> None:
+        warning()
+        if (alive := owner()) is not None:
+            type(alive).close(alive)
+
+    vars(connection)["close"] = close
+    for name in ("commit", "rollback"):
+        event.listen(connection, name, lambda _: warning.detach(), once=True)
 
 
 def warn_unless_ended(session: Session) -> None:
@@ -30,7 +44,7 @@ def warn_unless_ended(session: Session) -> None:
         event.listen(session, "after_transaction_end", _ended)
     elif session.info[_WARNING].alive:
         return
-    session.info[_WARNING] = weakref.finalize(session, log.warning, _TEXT)
+    session.info[_WARNING] = weakref.finalize(session, log.warning, _TEXT.format("session"))
 
 
 def _decided(session: Session) -> None:

@@ -137,7 +137,9 @@ class SharedWorkerPool(BatchWorkerPool):
                     result = await (apart(call, message, copy_context()) if self.isolated else call(message))
             finally:
                 message.unit = None
-                if failed := result is not ACK or slot.spoiled or unit.was_ended():
+                # A handler may have caught the error of a lock that only the sharing has caused.
+                waited = unit.watch is not None and unit.watch.waited
+                if failed := result is not ACK or slot.spoiled or waited or unit.was_ended():
                     messages[:] = [message]
             if failed:
                 return RELEASE

@@ -12,7 +12,7 @@ from streamfw.errors import BrokerError, PartialFailure, SettleError
 from streamfw.middleware import Call
 from streamfw.observe.logs import about
 from streamfw.outcome import ACK, RELEASE, SETTLED, Ack, NotBegun, Outcome, as_outcome
-from streamfw.store.sql import Lender
+from streamfw.store.sql import Lender, is_outdated_plan
 from streamfw.store.transactions import Terms
 from streamfw.unit_of_work import CURRENT_STEPS, CURRENT_UNIT, Steps
 from streamfw.util.printable import one_line
@@ -24,6 +24,7 @@ __all__ = ["in_transaction", "transactional"]
 logger = logging.getLogger("streamfw")
 Begin: TypeAlias = Callable[[Sequence[Any]], AbstractAsyncContextManager[UnitOfWork]]
 TOO_OFTEN = 3  # broken transactions of one message
+CONFLICTS = 100  # the same for conflicts with other transactions
 
 
 def transactional(call: Call, source: Callable[[], Source], batch: bool) -> Call:
@@ -53,9 +54,10 @@ def in_transaction(
       count for the handler's timeout.
     - If the connection breaks, the message is handled again, and no attempt is counted. If the transaction was
       committed after all, the retry finds that the message is gone.
+    - The same holds after a serialization failure, and after a cached statement was outdated by a migration.
     """
 
-    broken = _Broken()
+    broken, conflicts = _Broken(TOO_OFTEN), _Broken(CONFLICTS)
 
     async def call_in_transaction(message: Any) -> Any:
         if message.unit is not None:  # a shared transaction, which its worker ends
@@ -75,6 +77,8 @@ def in_transaction(
                 if worker is not None:
                     worker.begin(in_thread=False)
                 message.unit = unit
+                if unit.watch is not None:
+                    unit.watch.steps = steps.waiting
                 token, steps_token = CURRENT_UNIT.set(unit), CURRENT_STEPS.set(steps)
                 try:
                     outcome = _one_outcome(await _result(call, message), batch)
@@ -101,10 +105,15 @@ def in_transaction(
             logger.warning("%s; its transaction was rolled back", error, extra=about(error.delivery))
             error.delivery.lost = True
             return RELEASE  # the other messages of a batch are still ours
-        except BrokerError as error:
-            if not began:
+        except Exception as error:
+            if not began and isinstance(error, BrokerError) and not _is_conflict(error):
                 return NotBegun(error)
-            if error is failure or shared or not error.transient:
+            if not shared and _is_conflict(error):
+                if conflicts.again(deliveries[0].message_id):
+                    raise
+                logger.debug("a transaction is repeated after a conflict", extra=about(deliveries[0]))
+                return RELEASE
+            if error is failure or shared or not isinstance(error, BrokerError) or not error.transient:
                 raise
             first = deliveries[0]
             identity = one_line(first.message_id)
@@ -125,7 +134,8 @@ def in_transaction(
 class _Broken:
     """Counts consecutive broken transactions per message."""
 
-    def __init__(self) -> None:
+    def __init__(self, most: int) -> None:
+        self._most = most
         self._counts: dict[str, int] = {}
 
     def again(self, message_id: str) -> bool:
@@ -133,11 +143,22 @@ class _Broken:
         if len(self._counts) > 1000:  # a server outage breaks many, once each
             self._counts.clear()
         count = self._counts.get(message_id, 0) + 1
-        if count >= TOO_OFTEN:
+        if count >= self._most:
             self._counts.pop(message_id, None)
             return True
         self._counts[message_id] = count
         return False
+
+
+def _is_conflict(error: BaseException | None) -> bool:
+    """Return whether the database asks for a repetition. ORMs and publishes have the driver's error as their cause."""
+    for _ in range(8):  # causes may form a cycle
+        if isinstance(error, BaseExceptionGroup):
+            return any(map(_is_conflict, error.exceptions))
+        if error is None or getattr(error, "sqlstate", None) == "40001" or is_outdated_plan(error):
+            return error is not None
+        error = error.__cause__
+    return False
 
 
 async def _result(call: Call, message: Any) -> Any:

@@ -21,6 +21,7 @@ from streamfw.brokerkit.leases.table import Failure
 from streamfw.errors import BrokerError
 from streamfw.store.sql import Loan
 from streamfw.store.transactions import Terms
+from streamfw.store.watch import StatementWatch
 
 __all__ = ["SECOND", "Database", "Dialect", "OpenTransaction", "Record", "Session", "Work", "chunks", "slots"]
 
@@ -54,6 +55,7 @@ class OpenTransaction(Protocol):
 
     connection: object
     loan: Loan | None
+    watch: StatementWatch
 
     async def begin(self, first: Work[None] | None) -> None:
         """Begin, and run `first`."""
@@ -66,6 +68,9 @@ class OpenTransaction(Protocol):
 
     async def close(self) -> None:
         """Roll back unless it is committed, and give the connection back. Also called after a failed `begin`."""
+
+    def explained(self, error: Exception) -> BrokerError | None:
+        """Return what is behind an error of the handler, if that is the state of the transaction."""
 
     def was_ended(self) -> bool:
         """See `UnitOfWork.was_ended`."""

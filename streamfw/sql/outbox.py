@@ -44,6 +44,7 @@ class SqlTracked(TrackedMessages):
     async def add_in(self, unit: StoreTransaction, broker: str, messages: Sequence[Outgoing], again: float) -> None:
         """See `TrackedMessages.add_in`."""
         assert isinstance(unit, SqlUnit)
+        await unit.join()
         await unit.open.run(lambda session: self._add(session, broker, messages, again))
 
     async def acknowledge(self, receipts: Sequence[tuple[str, str]]) -> None:

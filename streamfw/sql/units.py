@@ -18,7 +18,7 @@ from streamfw.outcome import Ack, Outcome
 from streamfw.store.transactions import UnitOfWork
 from streamfw.tables.rows import Spared, TableRow
 from streamfw.tables.source import RowSource
-from streamfw.unit_of_work import too_late
+from streamfw.unit_of_work import refusals, too_late
 
 from .database import Database, OpenTransaction, Session, Work
 from .queues import Queues
@@ -63,11 +63,14 @@ class SqlUnit(UnitOfWork):
         except BaseException:
             await self._close()
             raise
-        self.connection, self.loan = self.open.connection, self.open.loan
+        self.connection, self.loan, self.watch = self.open.connection, self.open.loan, self.open.watch
         return self
 
-    async def __aexit__(self, *error: object) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        reason = self.open.explained(error) if isinstance(error, Exception) and not self._over else None
         await self._close()
+        if reason is not None:
+            raise reason from error
 
     async def _close(self) -> None:
         self._over = True
@@ -75,12 +78,15 @@ class SqlUnit(UnitOfWork):
 
     async def execute(self, sql: str, values: Sequence[object]) -> None:
         """See `UnitOfWork.execute`."""
+        await self.join()
         await self.open.run(lambda session: session.run(sql, values))
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `UnitOfWork.publish`."""
         if self._over:
             return too_late(messages)
+        if refused := await refusals(self, messages):
+            return refused
         self._names.update([message.name for message in messages])
         return await self.open.run(lambda session: self._queues.store(session, messages))
 

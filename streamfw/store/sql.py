@@ -7,15 +7,20 @@ apply. The store begins and commits there, together with its own statements: the
 from __future__ import annotations
 
 import asyncio
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import ClassVar, Final, Protocol, TypeVar
 
 from streamfw.contract import Contract
+from streamfw.errors import Unsupported
 
-__all__ = ["Lender", "Loan", "Origin", "SqlStore", "in_thread"]
+from .watch import StatementWatch
 
+__all__ = ["Lender", "Loan", "Origin", "SqlStore", "in_thread", "is_outdated_plan"]
+
+log = logging.getLogger("streamfw")
 T = TypeVar("T")
 # Threads start on demand, one per transaction at most. With few, those that wait for a lock would block its commit.
 _THREADS: Final = ThreadPoolExecutor(10_000, "streamfw transaction")
@@ -28,10 +33,11 @@ class SqlStore(Contract):
     """
 
     orm_drivers: ClassVar[tuple[str, ...]] = ("asyncpg", "psycopg")
+    has_pool: ClassVar[bool] = False
 
-    def engine_url(self, blocking: bool) -> Mapping[str, str] | None:
-        """Return the parts of SQLAlchemy's ``URL`` for its database. None: an `Origin` opens the connections."""
-        return None
+    def engine_url(self, blocking: bool) -> Mapping[str, str]:
+        """Return the parts of SQLAlchemy's ``URL``. Without ``database``, an `Origin` opens the connections."""
+        return {"drivername": "postgresql+psycopg" if blocking else "postgresql+asyncpg"}
 
     def engine_setup(self) -> Sequence[str]:
         """Return the statements for each new connection to `engine_url`."""
@@ -41,9 +47,9 @@ class SqlStore(Contract):
     def supplies(self, kind: type, pool: bool = False) -> bool:
         """Return whether the connection of a transaction, or the pool, can be passed as `kind`. Called at build."""
 
-    @abstractmethod
     async def lend_pool(self, blocking: bool) -> object:
-        """Return the pool. `blocking`: for a handler in a thread."""
+        """Return the pool, if it `has_pool`. `blocking`: for a handler in a thread."""
+        raise Unsupported(f"{type(self).__name__} has no pool: open a connection of your own")
 
 
 class Origin(Protocol):
@@ -52,15 +58,16 @@ class Origin(Protocol):
     size: int
 
     async def connect(self, blocking: bool) -> object:
-        """Open a connection of asyncpg, or a blocking one of psycopg. The first has `pooled`, which is true behind a
-        transaction pooler."""
+        """Open a connection of the driver in `SqlStore.engine_url`. One of asyncpg has `pooled`, which is true behind
+        a transaction pooler."""
 
 
 class Loan(ABC):
     """A connection of an ORM, for one transaction. `driver`: the connection inside. `isolation`: the engine's level,
-    such as ``repeatable_read``, if the driver does not know it."""
+    such as ``repeatable_read``, if the driver does not know it. It reports the handler's statements to `watch`."""
 
     driver: object
+    watch: StatementWatch
     isolation: str | None = None
 
     def begun(self, transaction: object) -> None:  # noqa: B027 - only asyncpg has objects for transactions
@@ -71,8 +78,27 @@ class Loan(ABC):
         """Call a handler with the ORM on this connection, and flush. Called where the handler runs."""
 
     @abstractmethod
+    async def join(self, for_step: bool = False) -> None:
+        """See `UnitOfWork.join`. `for_step`: the ORM's objects may be read after the commit."""
+
+    @abstractmethod
+    async def forget_call(self) -> None:
+        """Forget the last call, which has failed. The store is about to roll back to its beginning."""
+
+    @abstractmethod
     async def end(self, commit: bool) -> None:
         """Commit or roll back, unless the store has done it. Then run the ORM's hooks, and return the connection."""
+
+    async def close(self, committed: bool) -> None:
+        """Call `end` after the store has ended the transaction. No error may change the outcome then: a retry would
+        repeat what is committed."""
+        try:
+            await self.end(committed)
+        except (Exception, asyncio.CancelledError) as error:
+            if committed:
+                log.error("a hook of the ORM after the commit did not finish: %r", error, exc_info=error)
+            elif not isinstance(error, Exception):
+                raise
 
 
 class Lender(Protocol):
@@ -80,6 +106,12 @@ class Lender(Protocol):
 
     async def lend(self, origin: Origin | None) -> Loan:
         """Take a connection, without sending ``BEGIN``. Raises `BrokerError`."""
+
+
+def is_outdated_plan(error: BaseException) -> bool:
+    """Return whether Postgres has refused a prepared statement because its columns have changed. For both drivers."""
+    place = getattr(error, "server_source_function", getattr(getattr(error, "diag", None), "source_function", None))
+    return place == "RevalidateCachedQuery"
 
 
 async def in_thread(function: Callable[[], T], interrupt: Callable[[], None] = lambda: None) -> T:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -15,12 +15,9 @@ from streamfw.message import Outgoing
 from streamfw.outcome import Outcome
 
 from .sql import Lender, Loan
+from .watch import LOCK_WAIT, StatementWatch
 
 __all__ = ["LOCK_WAIT", "CallerTransactions", "Terms", "Transactions", "UnitOfWork"]
-
-LOCK_WAIT: Final = 0.1
-"""Seconds that a shared transaction waits for a lock. Shared ones deadlock easily, and a server needs longer to
-notice."""
 
 
 class Terms(msgspec.Struct, frozen=True):
@@ -48,6 +45,8 @@ class UnitOfWork(ABC):
     terms: Terms = Terms()
     """Set before it is entered, if it is its own context manager."""
     loan: Loan | None = None
+    watch: StatementWatch | None = None
+    """In an SQL database, once it is entered."""
     following: object = None
     """The next delivery of its worker, set before `finish`. The commit may begin the transaction of that one, which
     must be rolled back unless it is entered before the event loop turns."""
@@ -63,6 +62,14 @@ class UnitOfWork(ABC):
     def was_ended(self) -> bool:
         """Return True if a handler has ended it, so that no other may share it."""
         return False
+
+    async def join(self) -> None:
+        """Enter the handler's current savepoint, before a publish or a step. Raises `BrokerRefused` if that or the
+        transaction has ended."""
+        if self.watch is not None:
+            self.watch.use()
+        if self.loan is not None:
+            await self.loan.join()
 
     async def execute(self, sql: str, values: Sequence[object]) -> None:
         """Execute a statement of its own store, in turn with the handler's publishes. Raises `BrokerError`."""

@@ -274,10 +274,9 @@ class QueueSource(TableSource[PostgresDelivery]):
         """Return a publisher for one handler's transaction."""
         return self._connection.transaction_publisher()
 
-    def transaction_ack(self) -> tuple[str, tuple[int, ...]]:
-        """Return the statement that removes rows in a handler's transaction, and its arguments after the tokens."""
-        member = self._messages.member
-        return (self._sql.ack, ()) if member is None else (self._sql.ack_ordered, member)
+    def transaction_fence(self) -> tuple[int, ...]:
+        """Return the arguments after the tokens for `handler_ack`. They prove the ownership of an ordered queue."""
+        return self._messages.member or ()
 
     def transaction(self, deliveries: Sequence[Delivery]) -> AbstractAsyncContextManager[UnitOfWork]:
         """See `Source.transaction`."""

@@ -243,6 +243,7 @@ class Statements:
         def fence(first: int) -> str:
             return _FENCE.replace("{n}", str(first)).replace("{m}", str(first + 1))
 
+        self.schema, self.history = schema, history
         self.claim = made(_CLAIM, free=_FREE, leased=_LEASE, columns=_COLUMNS)
         self.claim_ordered = made(keyed.CLAIM, leased=_LEASE, columns=_COLUMNS, m="10", n="11", k="13")
         self.put_back = made(keyed.PUT_BACK, ours=keyed.OF_MEMBER, more="")

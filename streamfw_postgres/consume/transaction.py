@@ -10,7 +10,6 @@ With a backlog, a commit also begins the transaction of the worker's next messag
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Awaitable, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final, Self
@@ -20,40 +19,60 @@ import asyncpg
 from streamfw.broker import Settlement
 from streamfw.errors import LeaseLost
 from streamfw.outcome import Ack, Outcome
+from streamfw_postgres.history.tables import DONE, History, kept, removing
+from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.sessions.pool import end, handed_on, is_ended
 from streamfw_postgres.sessions.settings import Pooled
 from streamfw_postgres.store.scripts import Statement, run_script
-from streamfw_postgres.store.transaction import PooledTransaction
+from streamfw_postgres.store.transaction import GUARD, UNGUARD, PooledTransaction
 
 from .deliveries import PostgresDelivery
 
 if TYPE_CHECKING:
     from .queue_source import QueueSource
 
-__all__ = ["HandlerTransaction", "PooledTransaction", "in_script"]
+__all__ = ["HandlerTransaction", "PooledTransaction", "handler_ack"]
 
 _LOST: Final = "streamfw: a lease was lost"
-_OPERATOR: Final = re.compile(r"""("[^"]*"|'[^']*')| ([=+]) """)
+_IS: Final = "operator(pg_catalog.=)"
+_PLACES: Final = "streamfw.places"
 _begun: dict[int, Pooled] = {}  # by the id of a delivery object, until the next turn of the event loop
 
 
 @lru_cache(maxsize=1024)
-def in_script(ack: str, single: bool, guarded: bool) -> str:
+def handler_ack(
+    schema: str, history: History | None, fenced: bool, single: bool, guarded: bool, by_place: bool = False
+) -> str:
     """Return `Statements.ack` for a handler's session. It runs under the user's ``search_path``, so its operators are
     qualified, and it restores ``enable_seqscan``.
 
-    `single`: it takes one id and token, which saves the server a fifth of a transaction's work. `guarded`: it fails
-    unless it removes every row, so the rest of its script does not run.
+    - `fenced`: $3 and $4 are the member of an ordered queue.
+    - `single`: it takes one id and token, which saves the server a fifth of a transaction's work.
+    - `guarded`: it fails unless it removes every row, so the rest of its script does not run.
+    - `by_place`: it reads no index, but the places that `_finding` has noted.
     """
-    sql = ack.replace(" where id ", " where pg_catalog.set_config('enable_seqscan', null, true) is not null and id ")
-    if single:
-        sql = re.sub(r"any\((\$\d::bigint)\[\]\)", r"\1", sql)
-    if guarded:
-        first, history, rest = sql.partition(" returning *) ")
-        sql = f"{first}{history}, kept as ({rest})" if history else f"with gone as ({sql} returning id)"
-        count = "1" if single else "pg_catalog.cardinality($1::bigint[])"
-        sql += f" select (case when pg_catalog.count(*) = {count} then '0' else '{_LOST}' end)::int from gone"
-    return _OPERATOR.sub(lambda found: found[1] or f" operator(pg_catalog.{found[2]}) ", sql)
+    ids, tokens = ("$1::bigint", "$2::bigint") if single else ("any($1::bigint[])", "any($2::bigint[])")
+    conditions = ["pg_catalog.set_config('enable_seqscan', null, true) is not null", f"token {_IS} {tokens}"]
+    if by_place:
+        conditions += [f"ctid {_IS} any(pg_catalog.current_setting('{_PLACES}')::tid[])", f"(id {_IS} {ids}) is true"]
+    else:
+        conditions.append(f"id {_IS} {ids}")
+    if fenced:
+        conditions.append(f"exists (select from {{schema}}.member o where o.consumer {_IS} $3 and o.token {_IS} $4)")
+    delete = f"delete from {{schema}}.message where {' and '.join(conditions)}"
+    if not guarded:
+        return placed(removing(delete, history), schema)
+    count = "1" if single else "pg_catalog.cardinality($1::bigint[])"
+    check = f"select (case when pg_catalog.count(*) {_IS} {count} then '0' else '{_LOST}' end)::int from gone"
+    return placed(f"with gone as ({delete} returning {'*' if history else 'id'}){kept(history, DONE)} {check}", schema)
+
+
+def _finding(schema: str, ids: list[int]) -> list[Statement]:
+    """Return a transaction that notes the places of rows. A serializable one that read the index would lock its page,
+    and conflict with every publish into that page."""
+    places = f"array(select ctid from {{schema}}.message where id {_IS} any($1::bigint[]))::text"
+    note = placed(f"select pg_catalog.set_config('{_PLACES}', {places}, false)", schema)
+    return ["begin isolation level read committed; set local enable_seqscan = off", (note, [ids]), "commit"]
 
 
 def _abandon(delivery: PostgresDelivery) -> None:
@@ -82,35 +101,49 @@ class HandlerTransaction(PooledTransaction):
         self._take(connection)
         self._note_begun(self._pool.isolation)
         self._hold()
+        self._hand_over()
         return self
 
     def _hold(self) -> None:
         self._ids = [d.id for d in self._deliveries]
         self._source.out.held.update(self._ids)
 
-    def _ack(self, guarded: bool) -> list[Statement]:
+    def _ack(self, guarded: bool, by_place: bool = False) -> list[Statement]:
         self._hold()
         self._tokens = list({d.claim.token for d in self._deliveries})
-        return self._removal(self._ids, self._tokens, guarded)
+        return self._removal(self._ids, self._tokens, guarded, by_place)
 
-    def _removal(self, ids: list[int], tokens: list[int], guarded: bool) -> list[Statement]:
-        sql, member = self._source.transaction_ack()
+    def _removal(self, ids: list[int], tokens: list[int], guarded: bool, by_place: bool = False) -> list[Statement]:
+        sql, member = self._source.statements, self._source.transaction_fence()
         single = len(ids) == 1
         rows = (*ids, *tokens) if single else (ids, tokens)
+        ack = handler_ack(sql.schema, sql.history, bool(member), single, guarded, by_place)
         # A plan from a time when the table was empty would scan all of it.
-        return ["set local enable_seqscan = off", (in_script(sql, single, guarded), (*rows, *member))]
+        return ["set local enable_seqscan = off", (ack, (*rows, *member))]
 
-    async def _begin(self, script: list[Statement]) -> None:
-        """Begin by deleting the rows. Raises `LeaseLost` if one was lost."""
+    async def _removed(self, script: list[Statement], by_place: bool = False) -> bool:
         try:
-            if self.terms.shared or self.terms.marks is not None:
-                return await self._open_with(script if self.terms.shared else script + self._ack(True))
-            status = await run_script(self.link, script + self._ack(False), self._prepared)
-            if status.endswith(f" {len(self._ids)}"):
-                return
+            if self.terms.marks is not None:
+                await self._open_with(script + self._ack(True, by_place))
+                return True
+            status = await run_script(self.link, script + self._ack(False, by_place), self._prepared)
         except asyncpg.InvalidTextRepresentationError as error:
             if _LOST not in str(error):
                 raise
+            return False
+        return status.endswith(f" {len(self._ids)}")
+
+    async def _begin(self, script: list[Statement]) -> None:
+        """Begin by deleting the rows. Raises `LeaseLost` if one was lost."""
+        if self.terms.shared:
+            return await self._open_with(script)
+        if script[0] == "begin isolation level serializable":
+            finding = _finding(self._source.statements.schema, [d.id for d in self._deliveries])
+            if await self._removed(finding + script, by_place=True):
+                return
+            await self.link.execute("rollback")  # a renewal may have moved a row
+        if await self._removed(script):
+            return
         source, ours = self._source, set()
         if len(self._ids) > 1:
             await self.link.execute("rollback; begin; set local search_path = pg_catalog")
@@ -124,21 +157,18 @@ class HandlerTransaction(PooledTransaction):
 
     def _commit(self) -> Awaitable[str]:
         # Behind a pooler, a chain would never give its server process back. Nor would it yield to a waiting task.
-        wanted = self.following is not None and self.connection._holder._pool._queue._getters
-        if isinstance(self.following, PostgresDelivery) and self._prepared is not None and not wanted:
+        chains = self._prepared is not None and self._pool.isolation != "serializable" and not self._pool.is_wanted()
+        if chains and isinstance(self.following, PostgresDelivery):
             return self._commit_and_begin(self.following)
         return super()._commit()
 
     async def _commit_and_begin(self, following: PostgresDelivery) -> str:
         """Return the status of the commit. If only the begin fails, `following` will meet the error by itself."""
-        # The first statement fails in an aborted transaction, whose commit would roll back silently.
-        chain = (
-            f"set local enable_seqscan to default;commit;begin isolation level {self._pool.isolation.replace('_', ' ')}"
-        )
+        chain = f"{UNGUARD};commit;begin isolation level {self._pool.isolation.replace('_', ' ')};{GUARD}"
         script = [chain, *self._removal([following.id], [following.claim.token], False)]
         try:
             status = await run_script(self.link, script, self._prepared)
-        except asyncpg.InFailedSQLTransactionError:
+        except (asyncpg.InFailedSQLTransactionError, asyncpg.InvalidCursorNameError):
             return "ROLLBACK"
         except asyncpg.PostgresError:
             if self.link.is_closed() or not self.link.is_in_transaction():

@@ -119,8 +119,9 @@ order by h.finished_at desc limit $4"""
 # From rows `g` that were just removed.
 _KEEP = """insert into {schema}.history
   (queue, grp, message_id, key, outcome, attempt, worker, published_at, expires)
-select c.queue, c.grp, g.message_id, g.key, {outcome}, {attempt}, '{worker}', g.created_at, current_date + {days}
-from gone g join {schema}.consumer c on c.id = g.consumer"""
+select c.queue, c.grp, g.message_id, g.key, {outcome}, {attempt}, '{worker}', g.created_at,
+  current_date operator(pg_catalog.+) {days}
+from gone g join {schema}.consumer c on c.id operator(pg_catalog.=) g.consumer"""
 
 
 class History(msgspec.Struct, frozen=True):

@@ -28,6 +28,8 @@ __all__ = ["RowTransaction"]
 class RowTransaction(PooledTransaction):
     """The transaction of some rows, which it settles too."""
 
+    _ends_last = True
+
     def __init__(self, host: Host, source: RowSource, ends: EndSql, rows: Sequence[TableRow]) -> None:
         super().__init__(host.pool, host.transaction_publisher(), host)
         self._source, self._ends, self._rows = source, ends, rows

@@ -11,7 +11,9 @@ from collections.abc import Awaitable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
-from streamfw.errors import BrokerError, BrokerRefused, OutcomeUnknown, PublishError
+import asyncpg
+
+from streamfw.errors import BrokerError, BrokerRefused, OutcomeUnknown, PublishError, Rejected
 from streamfw.message import Outgoing
 from streamfw.tables.routes import TableRoutes
 from streamfw.unit_of_work import too_late
@@ -162,4 +164,6 @@ async def _answered(
     except DRIVER_ERRORS as error:
         known = translated(error, "publishing in a handler's transaction")
         known.__cause__ = error
+        if isinstance(error, asyncpg.InFailedSQLTransactionError):  # the handler's doing, and no trouble of the broker
+            return [Rejected(str(known), name=one.name, message_id=one.message_id) for one in messages]
         return [failure(message, known) for message in messages]

@@ -262,7 +262,7 @@ class HandlerClaimConnection(ClaimConnection):
 
     def __init__(self, pool: HandlerPool, broke: Callable[[LockedClaim], None], settings: str = "") -> None:
         super().__init__(broke)
-        self._pool, self._settings = pool, settings
+        self.pool, self._settings = pool, settings
         self._transaction: Transaction | None = None
         self.entered = False  # whether a handler runs in it
         self._began = 0.0
@@ -274,7 +274,7 @@ class HandlerClaimConnection(ClaimConnection):
     @contextmanager
     def deadline(self) -> Generator[None, None, None]:
         """Limit our own statements: the connection is ended if it does not answer in time."""
-        timer = self._pool.deadline(self.connection)
+        timer = self.pool.deadline(self.connection)
         try:
             yield
         finally:
@@ -282,12 +282,12 @@ class HandlerClaimConnection(ClaimConnection):
 
     async def begin(self) -> None:
         """Take a connection from the pool, and begin."""
-        self.connection = await self._pool.acquire()
+        self.connection = await self.pool.acquire()
         self._began, self.limits = time.monotonic(), self.connection.limits
         try:
             self.connection.add_termination_listener(self._ended)
             with self.deadline():
-                self._transaction = await begin(self.connection, self._pool.isolation, self._settings)
+                self._transaction = await begin(self.connection, self.pool.isolation, self._settings)
         except DRIVER_ERRORS as error:
             raise translated(error, "claiming for a handler's transaction") from error
 
@@ -329,4 +329,4 @@ class HandlerClaimConnection(ClaimConnection):
                     await transaction.rollback()
             except DRIVER_ERRORS:
                 end(connection)  # rolls back
-        await self._pool.release(connection)
+        await self.pool.release(connection)

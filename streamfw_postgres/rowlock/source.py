@@ -90,7 +90,10 @@ class RowLockSource(QueueSource):
         self._claimer.fold = None if self._journal is None else self._journal.fold
         self.commit = ClaimCommit(self._sql, self._locks, self._journal, subscription.dead_letter, lease)
         # A batch is one transaction over rows of several claims, so its rows are leased first.
-        self._for_handlers = subscription.workers if subscription.transactional and subscription.batch is None else 0
+        # Serializable claims would conflict with each other, because each reads the rows of the others.
+        in_claims = subscription.transactional and subscription.batch is None and self.pool.isolation != "serializable"
+        self._for_handlers = subscription.workers if in_claims else 0
+        self.leases_first = False  # after a handler has ended a claim, whose outcome was lost with it
         holding = f"holding rows of {subscription.name!r}"
         # A claim ends within a second, unless the process is suspended or its event loop is blocked. Its kernel still
         # answers keepalives then, so the server has to end the session to release the rows.
@@ -464,7 +467,7 @@ class RowLockSource(QueueSource):
         are leased first."""
         self._check_open()
         rows = cast("Sequence[PostgresDelivery]", deliveries)
-        claim = rows[0].claim
+        claim = None if self.leases_first else rows[0].claim
         if type(claim) is LockedClaim and claim.open and isinstance(claim.holder, HandlerClaimConnection):
             return MessageTransaction(self, rows[0], claim, claim.holder)
         return LeasedTransaction(self, rows)

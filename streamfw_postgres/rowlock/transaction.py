@@ -24,7 +24,7 @@ from streamfw_postgres.errors import DRIVER_ERRORS, translated
 from streamfw_postgres.sessions.pool import end, is_ended
 from streamfw_postgres.sessions.settings import handler_cut, statement_settings
 from streamfw_postgres.store.scripts import Statement, run_script
-from streamfw_postgres.store.transaction import PostgresUnit, Publisher, forget_transaction
+from streamfw_postgres.store.transaction import GUARD, OWN_ROLE, UNGUARD, PostgresUnit, Publisher, forget_transaction
 
 from .locked_claims import HandlerClaimConnection, LockedClaim
 
@@ -60,13 +60,12 @@ class LockedTransaction(PostgresUnit):
     ) -> None:
         self._source, self._publisher, self._deliveries = source, publisher, deliveries
         self._claim = claim
-        self._holder = holder
+        self._holder, self._pool = holder, holder.pool
         self._savepoint = False
 
     @abstractmethod
     def _ending(self) -> list[Statement]:
-        """Return the statements that end the rows. They check deferred constraints, because a failure at the commit
-        would release the rows."""
+        """Return the statements that end the rows."""
 
     @abstractmethod
     async def _committed(self) -> None:
@@ -92,11 +91,12 @@ class LockedTransaction(PostgresUnit):
                 raise ConnectionError("the connection was lost")
             self._prepared = link.prepared
             with self._holder.deadline():
-                await self._open_with(["savepoint streamfw", link.restoring()])
+                await self._open_with(["savepoint streamfw", link.restoring(), GUARD])
         except DRIVER_ERRORS as error:
             await self._broken()
             raise translated(error, "beginning a handler's transaction") from error
         self._savepoint = True
+        self._hand_over()
         return self
 
     async def finish(self, outcome: Outcome) -> None:
@@ -108,14 +108,15 @@ class LockedTransaction(PostgresUnit):
             if errors:
                 raise errors[0]
             return
-        await self._publisher.end()
+        await self._take_back()
         try:
             if not self.connection.is_in_transaction():
                 await self._broken()
                 raise BrokerRefused("Postgres: a handler said commit or rollback itself, which let go of its message")
-            script = [*self._last_statements(), *self._ending(), "commit"]
+            # Deferred constraints come first: a failure at the commit would release the rows.
+            script = [UNGUARD, "set constraints all immediate", OWN_ROLE, *self._last_statements(), *self._ending()]
             with self._holder.deadline():
-                await run_script(self.link, script, self._prepared)
+                await run_script(self.link, [*script, "commit"], self._prepared)
         except DRIVER_ERRORS as error:
             known = self._holder.limit() or translated(error, "ending a handler's transaction")
             # After a serialization failure, this snapshot can never be committed.
@@ -142,7 +143,7 @@ class LockedTransaction(PostgresUnit):
         if not self._savepoint:
             return
         self._savepoint = self._holder.entered = False
-        await self._publisher.end()
+        await self._take_back()
         try:
             with self._holder.deadline():
                 await self.connection.execute("rollback to streamfw")
@@ -171,10 +172,11 @@ class MessageTransaction(LockedTransaction):
 
     def _ending(self) -> list[Statement]:
         removal = self._locks.commit.removal(self._claim, [self._delivery.id])
-        return ["set constraints all immediate", statement_settings(), removal]
+        return [statement_settings(), removal]
 
     async def _committed(self) -> None:
         self._locks.committed(self._claim, self._delivery)
 
     async def _free(self) -> None:
+        self._locks.leases_first |= not is_ended(self.connection) and not self.connection.is_in_transaction()
         await self._locks.broken(self._claim)

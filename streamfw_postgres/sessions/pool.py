@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, cast
 
 import asyncpg
 from asyncpg.pool import PoolConnectionProxy
 
 from streamfw.errors import BrokerClosed, BrokerUnavailable
+from streamfw.store.watch import SilenceCheck
 from streamfw_postgres.errors import DRIVER_ERRORS, translated
 
 from .dedicated import Connector
 from .settings import Isolation, Pooled
+from .silence import end_if_silent, has_real_pid
 
 __all__ = ["HandlerPool", "end", "handed_on", "is_ended"]
 
@@ -34,6 +38,19 @@ class _Deadline:
         self._running.discard(self)
 
 
+class _CountingPool(asyncpg.Pool):
+    """Counts the tasks that are taking a connection, also those of handlers that have borrowed the pool."""
+
+    wanting = 0
+
+    async def _acquire(self, timeout: float | None) -> object:
+        self.wanting += 1
+        try:
+            return await super()._acquire(timeout)  # type: ignore[misc]
+        finally:
+            self.wanting -= 1
+
+
 class HandlerPool:
     """A pool of at most `size` connections. They are not reset between handlers, because that costs a round trip. So
     handlers have to use ``set local``."""
@@ -42,8 +59,11 @@ class HandlerPool:
         self._connect, self._url = connect, url
         self.size = size
         self.lenders: set[object] = set()  # ORMs that are known to use this database
+        self.direct: set[object] = set()  # those whose connections know their process id; None stands for our own
+        self.guards = True  # whether transactions for other brokers have `GUARD`
+        self.silence = SilenceCheck(timeout)
         self._timeout = timeout
-        self._pool: asyncpg.Pool | None = None
+        self._pool: _CountingPool | None = None
         self._making = asyncio.Lock()
         self._closed = self._ticking = self._cooling = False
         self._deadlines: set[_Deadline] = set()
@@ -61,7 +81,8 @@ class HandlerPool:
                 connection.terminate()  # frees its place
         try:
             pool = self._pool or await self.made()
-            waits = cast(Any, pool)._queue.empty()  # a timeout costs a task, and connecting has its own
+            # A timeout costs a task, and connecting has its own.
+            waits = pool.get_size() - pool.get_idle_size() + pool.wanting >= self.size
             return cast(Pooled, await pool.acquire(timeout=self._timeout if waits else None))
         except TimeoutError as error:
             raise BrokerUnavailable(
@@ -83,7 +104,7 @@ class HandlerPool:
         finally:
             session.terminate()
 
-    async def made(self) -> asyncpg.Pool:
+    async def made(self) -> _CountingPool:
         """Return the pool of asyncpg, which connects when it is used."""
         async with self._making:
             if self._pool is None:
@@ -92,6 +113,8 @@ class HandlerPool:
                     connection = await self._connect("handler", {})
                     try:
                         await asyncio.wait_for(connection.learn_role(), self._timeout)
+                        if not connection.pooled and await asyncio.wait_for(has_real_pid(connection), self._timeout):
+                            self.direct.add(None)
                         connection.prepared = None if connection.pooled else set()
                     except BaseException:
                         connection.terminate()
@@ -100,8 +123,16 @@ class HandlerPool:
 
                 async def keep(_: object) -> None: ...
 
-                self._pool = await asyncpg.create_pool(
-                    min_size=0, max_size=self.size, connect=connect, reset=keep, max_inactive_connection_lifetime=300
+                self._pool = await _CountingPool(
+                    min_size=0,
+                    max_size=self.size,
+                    max_queries=50_000,
+                    max_inactive_connection_lifetime=300,
+                    connect=connect,
+                    reset=keep,
+                    loop=None,
+                    connection_class=asyncpg.Connection,
+                    record_class=asyncpg.Record,
                 )
             return self._pool
 
@@ -112,11 +143,27 @@ class HandlerPool:
             self._tick()
         return deadline
 
+    async def probe(self, link: Pooled, still_waits: Callable[[], bool]) -> None:
+        """See `SilenceCheck`."""
+        if not is_ended(link) and await self._silent(link.get_server_pid(), still_waits):
+            end(link)
+
+    async def _silent(self, pid: int, still_waits: Callable[[], bool]) -> bool:
+        return await end_if_silent(self._connect, self._timeout, pid, still_waits)
+
+    def is_wanted(self) -> bool:
+        """Return whether a task may be waiting for a connection."""
+        pool = self._pool
+        return pool is not None and pool.wanting > 0
+
     def _tick(self) -> None:
         for deadline in list(self._deadlines):
             deadline.ticks += 1
             if deadline.ticks > _TICKS:
                 deadline.cancel()
+                if not is_ended(deadline.connection) and not self._closed:
+                    pid = deadline.connection.get_server_pid()
+                    self.silence.start(pid, partial(self._silent, pid, lambda: True))
                 end(deadline.connection)
         self._ticking = bool(self._deadlines)
         if self._ticking:
@@ -127,10 +174,10 @@ class HandlerPool:
         if self._pool is None or is_ended(connection):
             return
         proxy = cast(Any, connection)
-        session, holder = proxy._con, proxy._holder
+        session = proxy._con
         if session.is_in_transaction():
             end(connection)
-        elif session._protocol._is_cancelling() or session._listeners or holder._pool._queue._getters:
+        elif session._protocol._is_cancelling() or session._listeners or self.is_wanted():
             try:
                 await self._pool.release(proxy, timeout=self._timeout)
             except DRIVER_ERRORS:
@@ -152,6 +199,7 @@ class HandlerPool:
         """Close the pool for good. Connections that are still in use are ended after `seconds`."""
         self._closed = True
         self._cool()
+        await self.silence.close()
         pool, self._pool = self._pool, None
         if pool is None:
             return

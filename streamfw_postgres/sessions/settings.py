@@ -10,14 +10,17 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from typing import Any, Final, Literal, TypeAlias
 
 import asyncpg
 from asyncpg.transaction import Transaction
 
 from streamfw.errors import BrokerRefused, BrokerUnavailable
+from streamfw.store.watch import StatementWatch
 
 __all__ = [
+    "NOT_YOURS",
     "OURS",
     "PLANS",
     "Isolation",
@@ -52,6 +55,7 @@ OURS: Final = {
     "idle_in_transaction_session_timeout": "0",
 }
 NO_TRANSACTION_TIMEOUT: Final = "transaction_timeout = '0'"  # PostgreSQL 17 and later
+NOT_YOURS: Final = "streamfw: a handler must not commit the transaction of its message"
 
 _LIMITS: Final = ("transaction_timeout", "idle_in_transaction_session_timeout")
 _ASK: Final = f"""
@@ -92,19 +96,30 @@ class Session(asyncpg.Connection):
     on_terminate: Callable[[int], None] | None = None  # gets the id of the server process
     _along = ""
     prepared: set[str] | None = None  # statements known by SQL's PREPARE; None where that would leak
+    watch: StatementWatch | None = None  # while a handler has it
 
     async def execute(self, query: str, *args: Any, timeout: float | None = None) -> str:
         """See `asyncpg.Connection.execute`."""
         if self._along and not args:
             query, self._along = f"{query.rstrip('; ')}; {self._along}", ""
-        self.answered = await super().execute(query, *args, timeout=timeout)
+        if self.watch is None or args:
+            self.answered = await super().execute(query, *args, timeout=timeout)
+            return self.answered
+        try:
+            with self.watch.statement(query):
+                self.answered = await super().execute(query, timeout=timeout)
+        except asyncpg.InvalidTextRepresentationError as error:
+            if NOT_YOURS not in str(error):
+                raise
+            self.answered = "ROLLBACK"  # as for any commit that cannot succeed; the next use is refused
         return self.answered
 
     async def _do_execute(self, *args: object, **options: object) -> object:
         """Every statement with arguments passes here. If the connection is terminated between preparing and executing
         it, asyncpg uses the protocol that it has just dropped."""
         try:
-            return await super()._do_execute(*args, **options)  # type: ignore[misc]
+            with nullcontext() if self.watch is None else self.watch.statement():
+                return await super()._do_execute(*args, **options)  # type: ignore[misc]
         except AttributeError as error:
             if not self.is_closed():
                 raise

@@ -69,6 +69,7 @@ class PostgresSqlStore(SqlStore):
     """See `SqlStore`."""
 
     pool: HandlerPool
+    has_pool = True
 
     def supplies(self, kind: type, pool: bool = False) -> bool:
         """See `SqlStore.supplies`."""

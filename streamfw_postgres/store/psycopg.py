@@ -68,6 +68,10 @@ class PsycopgLink:
         """Return whether a transaction is open, or has failed."""
         return self._driver.pgconn.transaction_status != TransactionStatus.IDLE
 
+    def get_server_pid(self) -> int:
+        """Return the process id that the server, or a pooler, has named."""
+        return self._driver.info.backend_pid
+
     def is_closed(self) -> bool:
         """Return whether the connection has ended."""
         return self._terminated or self._driver.closed

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import Awaitable, Mapping, Sequence
+from functools import partial
 from types import TracebackType
 from typing import Final, Protocol, Self, cast
 
@@ -16,26 +16,34 @@ from streamfw.broker import UnitOfWork
 from streamfw.errors import BrokerRefused, BrokerUnavailable, PublishError
 from streamfw.message import Outgoing
 from streamfw.outcome import Ack, Outcome
-from streamfw.store.transactions import LOCK_WAIT
+from streamfw.store.sql import is_outdated_plan
+from streamfw.store.watch import LOCK_WAIT, StatementWatch
+from streamfw.unit_of_work import refusals
 from streamfw_postgres.errors import DRIVER_ERRORS, translated
 from streamfw_postgres.sessions.pool import HandlerPool, end, is_ended
-from streamfw_postgres.sessions.settings import Isolation, Pooled, handler_cut, limit_reached
+from streamfw_postgres.sessions.settings import NOT_YOURS, Isolation, Pooled, handler_cut, limit_reached
+from streamfw_postgres.sessions.silence import has_real_pid
 
 from .lending import link_of, refuse_standby, require_same_database
 from .scripts import Statement, run_script
 
-__all__ = ["PooledTransaction", "PostgresUnit", "Publisher", "forget_transaction"]
+__all__ = ["GUARD", "OWN_ROLE", "UNGUARD", "PooledTransaction", "PostgresUnit", "Publisher", "forget_transaction"]
 
-log = logging.getLogger("streamfw.postgres")
 _ENDED: Final = (
     "Postgres: a handler's transaction was rolled back, or ended, within the handler: a statement of it failed and the "
     "handler went on (try it below a savepoint, db.transaction()), or it said commit or rollback itself"
 )
-# A handler's own COMMIT would store the writes of earlier messages without their end, and the marks of later ones. A
-# commit evaluates this cursor and fails, unless we have closed it.
-_SHARE: Final = (
-    f"set local lock_timeout = {LOCK_WAIT * 1000:.0f}; declare streamfw_shared cursor with hold for "
-    "select pg_catalog.concat('streamfw: a handler must not commit a shared transaction')::int"
+# A handler's own COMMIT would store a part of its writes, and the end of its message. A commit evaluates this cursor
+# and fails, unless we have closed it. Closing fails in any other transaction, and in an aborted one.
+GUARD: Final = f"declare streamfw_guard cursor with hold for select pg_catalog.concat('{NOT_YOURS}')::int"
+UNGUARD: Final = "close streamfw_guard"
+# Statements after the handler must not run under its `set local role`. An ORM may have set a role for its session.
+OWN_ROLE: Final = "set local role to default"
+_NOTE_ROLE: Final = "select pg_catalog.set_config('streamfw.role', pg_catalog.current_setting('role'), true)"
+_NOTED_ROLE: Final = "select pg_catalog.set_config('role', pg_catalog.current_setting('streamfw.role'), true)"
+_SETS_ISOLATION: Final = (
+    "Postgres: a handler sets the isolation of its transaction, so a handler's own commit cannot be prevented any "
+    "more: set the broker's isolation= instead"
 )
 
 
@@ -71,19 +79,47 @@ class PostgresUnit(UnitOfWork):
     link: Pooled
     publishes = True
     _publisher: Publisher
+    _pool: HandlerPool
     _prepared: set[str] | None = None
 
     async def execute(self, sql: str, values: Sequence[object]) -> None:
         """See `UnitOfWork.execute`."""
+        await self.join()
         await self._publisher.execute(self.link, sql, values)
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `UnitOfWork.publish`."""
-        return await self._publisher.publish(self.link, messages)
+        return await refusals(self, messages) or await self._publisher.publish(self.link, messages)
 
     async def emit(self, messages: Sequence[Outgoing], group: str) -> Sequence[PublishError | None]:
         """See `UnitOfWork.emit`."""
-        return await self._publisher.emit(self.link, messages, group)
+        return await refusals(self, messages) or await self._publisher.emit(self.link, messages, group)
+
+    def _hand_over(self) -> None:
+        """Watch the statements from here on. A lost connection raises its own error."""
+        link = self.link
+        self.watch = watch = StatementWatch() if self.loan is None else self.loan.watch
+        watch.is_open = lambda: link.is_closed() or link.is_in_transaction()
+        if hasattr(link, "watch"):  # an ORM's own connection has none
+            link.watch = watch
+        if self.terms.lender in self._pool.direct:
+            self._pool.silence.add(watch, partial(self._pool.probe, link))
+
+    async def _take_back(self) -> None:
+        """Wait for publishes that have begun, and stop watching."""
+        try:
+            await self._publisher.end()
+        finally:
+            if (watch := self.watch) is not None:
+                self.watch, watch.is_open = None, lambda: True
+                self._pool.silence.remove(watch)
+                if hasattr(self.link, "watch"):
+                    self.link.watch = None
+
+    def _drop_outdated(self, error: BaseException | None) -> None:
+        """psycopg would keep a prepared statement that has become outdated, because it does not see our rollback."""
+        if error and is_outdated_plan(error.__cause__ or error) and hasattr(self.connection, "pgconn"):
+            end(self.link)
 
     async def _open_with(self, script: list[Statement]) -> None:
         """Run `script`, and write the marks of the inbox with it."""
@@ -102,6 +138,8 @@ class PooledTransaction(PostgresUnit):
     """A transaction on a connection of the handlers' pool or of an ORM, for a handler on any broker."""
 
     _open = _committed = False
+    _guarded = True
+    _ends_last = False  # whether our statements follow the handler even if it is not shared
     _limits: Mapping[str, float] = {}
 
     def __init__(self, pool: HandlerPool, publisher: Publisher, home: object = None) -> None:
@@ -130,14 +168,20 @@ class PooledTransaction(PostgresUnit):
                 await refuse_standby(self.loan, self.link)
             if lender is not None and lender not in pool.lenders:
                 await require_same_database(self.link, pool)
+                if await has_real_pid(self.link):
+                    pool.direct.add(lender)
                 pool.lenders.add(lender)
             script: list[Statement] = []
             if not self.link.is_in_transaction():  # a listener of an engine may have begun
                 script.append(f"begin isolation level {isolation.replace('_', ' ')}")
                 self._note_begun(isolation)
             if self.terms.shared:
-                script.append(_SHARE)
-            await self._begin(script)
+                script.append(f"set local lock_timeout = {LOCK_WAIT * 1000:.0f}")
+            if self.loan is not None and (self.terms.shared or self._ends_last):
+                script.append(_NOTE_ROLE)
+            self._guarded = pool.guards or self.terms.shared or type(self) is not PooledTransaction
+            await self._begin([*script, GUARD] if self._guarded else script)
+            self._hand_over()
         except BaseException as error:
             stale = isinstance(error, asyncpg.InvalidSQLStatementNameError)
             if stale or not isinstance(error, Exception):
@@ -159,8 +203,10 @@ class PooledTransaction(PostgresUnit):
         self._open, self._began = True, time.monotonic()
 
     def _commit(self) -> Awaitable[str]:
-        commit = "close streamfw_shared; commit" if self.terms.shared else "commit"
-        return run_script(self.link, [*self._last_statements(), commit], self._prepared)
+        first: list[Statement] = [UNGUARD] if self._guarded else []
+        if self.terms.shared or self._ends_last:
+            first.append(OWN_ROLE if self.loan is None else _NOTED_ROLE)
+        return run_script(self.link, [*first, *self._last_statements(), "commit"], self._prepared)
 
     def was_ended(self) -> bool:
         """See `UnitOfWork.was_ended`."""
@@ -185,7 +231,7 @@ class PooledTransaction(PostgresUnit):
             await self._leave()
             return
         assert self._open, "finish() is called once, inside the transaction"
-        await self._publisher.end()
+        await self._take_back()
         link = self.link
         deadline = self._pool.deadline(link)
         try:
@@ -195,6 +241,8 @@ class PooledTransaction(PostgresUnit):
                 raise BrokerRefused(_ENDED)
             self._committed = True
             self._after_commit()
+        except (asyncpg.InvalidCursorNameError, asyncpg.InFailedSQLTransactionError) as error:
+            raise BrokerRefused(_ENDED) from error
         except DRIVER_ERRORS as error:
             limit = limit_reached(self._limits, self._began) if is_ended(link) else None
             raise limit or translated(error, "committing a handler's transaction") from error
@@ -223,19 +271,13 @@ class PooledTransaction(PostgresUnit):
                 await self._pool.release(self.connection)
             else:
                 self.loan.begun(None)
-                try:
-                    await self.loan.end(self._committed)
-                except (Exception, asyncio.CancelledError) as error:
-                    if self._committed:  # a retry would repeat what is committed
-                        log.error("a hook of the ORM after the commit did not finish: %r", error, exc_info=error)
-                    elif not isinstance(error, Exception):
-                        raise
+                await self.loan.close(self._committed)
 
     async def _roll_back(self) -> None:
         link = self.link
         deadline = self._pool.deadline(link)
         try:
-            await self._publisher.end()
+            await self._take_back()
             if not link.is_closed() and link.is_in_transaction():
                 await link.execute("rollback")
         except BaseException as error:
@@ -257,7 +299,12 @@ class PooledTransaction(PostgresUnit):
         if not self._open:
             return
         lost = isinstance(error, DRIVER_ERRORS if self.loan is None else Exception) and is_ended(self.link)
+        self._drop_outdated(error)
         await self._leave()
+        too_late = getattr(getattr(error, "__cause__", None) or error, "sqlstate", None) == "25001"
+        if too_late and "ISOLATION" in str(error) and self._guarded and type(self) is PooledTransaction:
+            self._pool.guards = False  # the guard counts as the first query
+            raise BrokerUnavailable(_SETS_ISOLATION) from error
         if lost:
             raise limit_reached(self._limits, self._began) or handler_cut(str(error).partition("\n")[0]) from error
 

@@ -15,10 +15,6 @@ from tests.services.django import alias_of
 from .ledger import Item
 
 
-def _execute(session, sql, value=None):
-    return session.execute(text(sql.replace("$1", ":value")), {"value": value})
-
-
 def _check_foreign_keys(connection, _):
     connection.cursor().execute("pragma foreign_keys = on")
 
@@ -26,6 +22,12 @@ def _check_foreign_keys(connection, _):
 def handler_with_orm(service):
     case = service.case
     url = service.site.urls["db" if case.transaction == "store" else "default"]
+
+    def in_dialect(sql, parameter):
+        return "kill connection_id()" if case.in_mysql and "into cut" in sql else sql.replace("$1", parameter)
+
+    def _execute(session, sql, value=None):
+        return session.execute(text(in_dialect(sql, ":value")), {"value": value})
 
     async def single(item: Item, session: AsyncSession):
         await batch([item], session)
@@ -38,7 +40,7 @@ def handler_with_orm(service):
 
     def with_django(item: Item):
         with connections[alias].cursor() as cursor:
-            service._handle_blocking(item, lambda sql, *values: cursor.execute(sql.replace("$1", "%s"), values))
+            service._handle_blocking(item, lambda sql, *values: cursor.execute(in_dialect(sql, "%s"), values))
 
     if case.orm == "django":
         service.app.add_component(Database(alias := alias_of(url)))

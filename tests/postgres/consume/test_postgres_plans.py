@@ -14,7 +14,7 @@ from streamfw_postgres.admin.dead_letters import statements as dead_letter_state
 from streamfw_postgres.consume.polling import _POLL
 from streamfw_postgres.consume.range_starts import RangeStarts
 from streamfw_postgres.consume.statements import LAST, Statements
-from streamfw_postgres.consume.transaction import in_script
+from streamfw_postgres.consume.transaction import handler_ack
 from streamfw_postgres.publish.statements import PublishStatements
 from streamfw_postgres.rowlock.statements import LockStatements
 from streamfw_postgres.schema.fair import FIRST_TURN
@@ -252,8 +252,8 @@ async def test_plans_over_a_million_rows(filled: asyncpg.Connection[Any]) -> Non
     unique = {"cancel": CANCEL_SQL, "reschedule": RESCHEDULE_SQL, "sweep_unique": SWEEP_SQL}
     sql |= {name: placed(text, "streamfw") for name, text in unique.items()}
     sql["poll"] = placed(_POLL, "streamfw")
-    sql["transaction_ack"] = in_script(statements.ack, single=True, guarded=False)
-    sql["transaction_ack_ordered"] = in_script(statements.ack_ordered, single=False, guarded=False)
+    sql["transaction_ack"] = handler_ack(statements.schema, None, fenced=False, single=True, guarded=False)
+    sql["transaction_ack_ordered"] = handler_ack(statements.schema, None, fenced=True, single=False, guarded=False)
     assert set(sql) == set(STATEMENTS), "every statement of the package is explained here"
     await filled.execute(
         "insert into streamfw.claim_journal select 1, t, '5', array(select generate_series(100 * t, 100 * t + 200)) "

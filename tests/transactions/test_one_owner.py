@@ -1,0 +1,307 @@
+"""What handlers ordinarily do with their transaction, beyond the generated ones."""
+
+import asyncio
+import sqlite3
+import time
+from contextlib import closing, suppress
+from functools import partial
+from itertools import pairwise
+
+import pytest
+from asgiref.sync import sync_to_async
+from django.db import connections
+from sqlalchemy import create_engine, event
+from sqlalchemy.orm import Session
+
+from streamfw import App, Drop, SharedCommit
+from streamfw.errors import BrokerRefused
+from streamfw.inbox import Inbox
+from streamfw.integrations.sync import SyncApp
+from tests.helpers import eventually
+from tests.services.django import alias_of
+from tests.services.proxy import Proxy
+
+from .sites import KINDS, Sale, Site
+
+
+def on(*names):
+    return pytest.mark.parametrize("site", names, indirect=True)
+
+
+async def handled(site, kind, work, numbers, broker=None, **options):
+    async with site.subscriber(kind, work, **options) as (handler, components):
+        await site.handled(App(handler, broker=site.with_options(**broker or {}), components=components), numbers)
+
+
+@pytest.mark.parametrize(
+    ("site", "kind", "middleware"),
+    [
+        *(("sqlite", kind, "repeats") for kind in KINDS),
+        ("sqlite", "async session", "swallows"),
+        *(("postgres", kind, "repeats") for kind in ("raw", "async session", "django")),
+        ("mysql", "raw", "repeats"),
+    ],
+    indirect=["site"],
+)
+async def test_a_failed_call_leaves_nothing_when_middleware_goes_on(site, kind, middleware):
+    calls, committed = [], []
+
+    async def going_on(message, call_next):
+        calls.clear()
+        with suppress(Exception):
+            return await call_next(message)
+        return await call_next(message) if middleware == "repeats" else None
+
+    async def work(n, access):
+        calls.append(n)
+        await access.write(10 * n + len(calls))
+        await access.publish(10 * n + len(calls))
+        await access.after_commit(partial(committed.append, 10 * n + len(calls)))
+        if len(calls) == 1:
+            await access.write(-1)
+            await access.flush()
+
+    await handled(site, kind, work, [1, 2], attempts=1, middleware=[Inbox(), going_on])
+    expected = [12, 22] if middleware == "repeats" else []
+    assert (site.sales(), site.waiting("sold"), sorted(committed)) == (expected,) * 3
+    assert not site.waiting("orders.dead")
+
+
+@on("postgres")
+@pytest.mark.parametrize("form", ["lease", "rowlock"])
+async def test_a_script_that_commits_loses_no_message(site, form):
+    async def work(n, access):
+        await access.execute("begin; insert into sale values (1); commit; insert into sale values (2)")
+
+    on_error = {BrokerRefused: lambda error: Drop()}
+    await handled(site, "raw", work, [1], {"form": form}, attempts=None, on_error=on_error)
+    assert not site.sales()
+
+
+@on("postgres")
+@pytest.mark.parametrize(("form", "kind"), [("lease", "raw"), ("rowlock", "raw"), ("lease", "async session")])
+async def test_our_statements_do_not_conflict_in_serializable_transactions(site, form, kind):
+    calls, together = [], asyncio.Barrier(4)
+
+    async def work(n, access):
+        calls.append(n)
+        await access.write(n)
+        await access.publish(n)
+        if len(calls) <= 4:
+            await together.wait()
+
+    async with App(broker=site.url).running() as app:
+        await app.publish("sold", 0)  # a snapshot would not show a new queue
+    await handled(site, kind, work, range(1, 21), {"form": form, "isolation": "serializable"}, workers=4, attempts=1)
+    assert sorted(calls) == site.sales() == site.waiting("sold")[1:] == [*range(1, 21)]
+
+
+@on("postgres")
+@pytest.mark.parametrize("kind", ["raw", "django"])
+async def test_a_serialization_failure_uses_no_attempt(site, kind):
+    conflicts = [*range(5)]
+
+    async def work(n, access):
+        if conflicts:
+            site.sql(f"update sale set id = id where {conflicts.pop()} >= 0")
+        await access.execute("update sale set id = id")
+        await access.write(n)
+
+    await handled(site, kind, work, [1], {"isolation": "serializable"}, attempts=1)
+    assert (site.sales(), conflicts) == ([1], [])
+
+
+@on("sqlite", "postgres", "mysql")
+async def test_a_handlers_own_timeout_is_its_failure(site):
+    calls = []
+
+    async def work(n, access):
+        calls.append(n)
+        async with asyncio.timeout(0.05):
+            await access.execute(site.slow)
+
+    await handled(site, "async session", work, [1], attempts=2, on_error={TimeoutError: Drop})
+    assert (calls, site.waiting("orders.dead")) == ([1], [])
+
+
+@on("postgres")
+@pytest.mark.parametrize("kind", ["raw", "session"])
+async def test_the_lock_timeout_of_a_shared_commit_does_not_count_for_a_handler(site, kind):
+    other, calls = await site.server.connect(), []
+    await other.execute("select pg_advisory_lock(1)")
+
+    async def work(n, access):
+        calls.append(n)
+        with suppress(Exception):
+            async with access.savepoint():
+                await access.execute(f"select pg_advisory_xact_lock({n})")
+                await access.write(n)
+
+    async def unlock():
+        await eventually(lambda: calls.count(1) > 1 or 3 in calls)
+        await other.close()
+
+    await asyncio.gather(handled(site, kind, work, range(4), commit=SharedCommit(4, 600), attempts=1), unlock())
+    assert site.sales() == [0, 1, 2, 3]
+
+
+@on("sqlite")
+@pytest.mark.parametrize("kind", ["async session", "session"])
+async def test_a_step_reads_the_objects_of_its_session(site, kind):
+    seen = []
+
+    async def work(n, access):
+        access.db.add(sale := Sale(id=n))
+        await access.after_commit(lambda: seen.append(sale.id))
+        if n == 2 and (committing := access.db.commit()):
+            await committing
+
+    await handled(site, kind, work, [1, 2])
+    assert seen == [1, 2]
+
+
+@on("sqlite")
+async def test_django_in_an_async_handler_is_warned_of(site, tmp_path, caplog):
+    alias = alias_of(Site("sqlite", tmp_path / "other.db").url)
+
+    def write():
+        with closing(connections[alias]) as connection:
+            connection.cursor().execute("INSERT INTO sale VALUES (1)")
+
+    await handled(site, "raw", lambda n, access: sync_to_async(write)(), [1])
+    assert "outside of its transaction ('INSERT INTO sale')" in caplog.text
+
+
+@on("postgres")
+@pytest.mark.parametrize(
+    ("kind", "form", "commit"),
+    [("raw", "rowlock", None), ("raw", "lease", SharedCommit(4, 600)), ("session", "lease", SharedCommit(4, 600))],
+)
+async def test_a_handler_may_set_a_role(site, kind, form, commit):
+    site.sql("grant insert on sale to pg_database_owner")
+    calls = []
+
+    async def work(n, access):
+        calls.append(n)
+        await access.execute("set local role pg_database_owner")
+        await access.write(n)
+
+    await handled(site, kind, work, [1, 2], {"form": form}, commit=commit, attempts=1)
+    assert site.sales() == sorted(calls) == [1, 2]
+
+
+@on("postgres")
+async def test_a_handler_on_another_broker_may_set_its_isolation(site):
+    async def work(n, access):
+        await access.execute("set transaction isolation level serializable")
+        await access.write(n)
+
+    async with site.subscriber("raw", work, transactional="db", attempts=1) as (handler, _):
+        app = App(handler, brokers={"default": "memory://", "db": site.url})
+        async with app.running():
+            await app.publish("orders", 1)
+            await eventually(site.sales)
+
+
+@on("postgres")
+@pytest.mark.parametrize("kind", KINDS[:3])
+async def test_a_new_column_costs_no_attempt(site, kind):
+    async def work(n, access):
+        for _ in range(7):  # psycopg prepares the sixth
+            await (access.db.fetch if kind == "raw" else access.execute)("select * from sale")
+        if n == 1:
+            await access.after_commit(lambda: site.sql("alter table sale add column note text"))
+
+    await handled(site, kind, work, [1, 2], attempts=1)
+    assert not site.waiting("orders.dead")
+
+
+@on("sqlite", "postgres", "mysql")
+def test_using_a_connection_after_its_block_warns(site, caplog):
+    engine = create_engine(site.engine_url(blocking=True))
+    app, other = App(broker=site.url), create_engine("sqlite://")
+    with closing(SyncApp(app)) as sync:
+        sync.publish("sold", 0)
+        for number, end in enumerate(["commit", "rollback", "close"], 1):
+            assert "discarded" not in caplog.text
+            with engine.connect() as connection:
+                with connection.begin():
+                    pass
+                sync.publish("sold", number, using=connection)
+                getattr(connection, end)()
+        with Session(binds={int: other, Sale: engine} if site.name != "sqlite" else {Sale: engine}) as session:
+            sync.publish("sold", 4, using=session)
+            session.commit()
+    engine.dispose()
+    assert (site.waiting("sold"), caplog.text.count("discarded")) == ([0, 1, 4], 1)
+
+
+@on("sqlite")
+@pytest.mark.parametrize("kind", ["async session", "session"])
+@pytest.mark.parametrize("autocommit", [False, True] if hasattr(sqlite3.Connection, "autocommit") else [None])
+async def test_every_mode_of_sqlite3_commits_and_rolls_back(site, kind, autocommit):
+    listened = []
+
+    async def work(n, access):
+        await access.write(n)
+        await access.flush()
+        event.listen(getattr(access.db, "sync_session", access.db), "after_commit", lambda _: listened.append(n))
+        assert n != 2
+
+    arguments = {} if autocommit is None else {"autocommit": autocommit}
+    await handled(site, kind, work, [1, 2, 3], attempts=1, engine_options={"connect_args": arguments})
+    assert site.sales() == listened == [1, 3]
+
+
+@on("sqlite")
+async def test_busy_handlers_leave_gaps_for_other_writers(site):
+    spans = []
+
+    async def work(n, access):
+        began = time.monotonic()
+        await asyncio.sleep(0.1)
+        spans.append((began, time.monotonic()))
+
+    await asyncio.gather(*(handled(site, "raw", work, range(12), workers=2, prefetch=2) for _ in range(2)))
+    assert max(after[0] - before[1] for before, after in pairwise(spans)) > 0.1, "SQLite's busy handler looks so often"
+
+
+class Failover(Proxy):
+    """Its connections of handlers stop passing bytes once a statement has the word ``silence``."""
+
+    async def _pass_on(self, reader, writer, count):
+        while data := await reader.read(65536):
+            if b"silence" in data:
+                await asyncio.Event().wait()
+            writer.write(data)
+        writer.close()
+
+
+@pytest.mark.parametrize(
+    ("site", "kind", "form"),
+    [
+        ("postgres", "raw", "lease"),
+        ("mysql", "raw", "lease"),
+        *(
+            pytest.param(site, kind, form, marks=pytest.mark.soak)
+            for site in ("postgres", "mysql")
+            for kind, form in (("raw", "rowlock"), ("async session", "lease"), ("session", "lease"))
+        ),
+    ],
+    indirect=["site"],
+)
+async def test_a_silent_connection_is_an_outage_and_a_long_statement_is_not(site, kind, form):
+    calls = []
+
+    async def work(n, access):
+        calls.append(n)
+        await access.execute(f"insert into sale values ({n})")
+        await access.execute("select 'silence'" if len(calls) == 1 else site.slow.replace("600", "2.5"))
+
+    async with Failover.to_tcp("127.0.0.1", site.server.port) as proxy:
+        far = site.server.at(proxy.host, proxy.port)
+        plain = f"{far.url}?ssl_mode=disabled" if site.name == "mysql" else far.dsn
+        url = f"{plain}{'&' if '?' in plain else '?'}command_timeout=1&form={form}"
+        async with site.subscriber(kind, work, own_engine=False, attempts=3) as (handler, _):
+            await site.handled(App(handler, broker=url), [1])
+    assert (site.sales(), calls) == ([1], [1, 1])
