@@ -14,7 +14,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import OrderedDict, deque
+import time
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, islice
 from typing import Any
@@ -71,6 +72,7 @@ class Limiter:
         self._many = _MANY
         self._line: OrderedDict[Signal, Delivery | None] = OrderedDict()  # the workers that wait
         self._recent: deque[float] = deque(maxlen=MOST)  # the last begins
+        self._away: Counter[int] = Counter()  # messages at their source, by the monotonic second of their return
         self._open = True
         self.deadline = math.inf  # of a drain, by the loop's clock; no worker waits for a rate beyond it
 
@@ -102,8 +104,9 @@ class Limiter:
 
     @property
     def in_line(self) -> int:
-        """The number of workers that wait for a limit."""
-        return len(self._line)
+        """The number of messages that wait for a limit outside of the lanes: with a worker, or at their source."""
+        now = time.monotonic()
+        return len(self._line) + sum([count for second, count in list(self._away.items()) if second > now])
 
     def interrupt(self, close: bool = False) -> None:
         """Let no worker wait, because the pump is held. `close`: nor later ones."""
@@ -124,7 +127,14 @@ class Limiter:
         key.parked.pop(id(message), None)
         pause = max(_AWAY, _timed_pause(key.gates, now), key.away_until - now + min(_APART, now - key.begun_at))
         key.away_until = now + min(pause, _LONGEST_AWAY)
+        self._count_away(key.away_until - now)
         return math.ceil(4 * (key.away_until - now)) / 4  # equal pauses can share a statement
+
+    def _count_away(self, pause: float) -> None:
+        now = time.monotonic()
+        if (second := int(now + pause)) not in self._away:
+            self._away = Counter({later: count for later, count in self._away.items() if later > now})
+        self._away[second] += 1
 
     def waits_long(self, message: Delivery) -> bool:
         """Return whether the rate of its key keeps a message waiting for more than a second."""

@@ -2,7 +2,7 @@
 
 import pytest
 
-from streamfw import App, Message, Retry, subscriber
+from streamfw import App, Limit, Message, Retry, subscriber
 from streamfw.broker import Settlement, Subscription, Waiting
 from streamfw.message import Outgoing
 from streamfw.outcome import ACK
@@ -83,3 +83,17 @@ async def test_the_copies_for_the_first_groups_are_one_dead_letter(file):
             await connection.expect([Subscription("q", group) for group in "xyz"])
         assert [one.waiting for one in await connection.queues()] == [2, 2, 2]
         assert len(await (await connection.dead_letters("q")).list()) == 2
+
+
+async def test_messages_that_went_back_for_their_limit_still_show_in_the_state(file):
+    @subscriber("q", limit=Limit(1, per=3600, by="key", each_process=True), held=1)
+    async def work(message: Message):
+        pass
+
+    async with App(work, broker=file.broker()).running() as app:
+        await app.publish_many("q", [1, 2, 3], key="a")
+        await eventually(lambda: file.bodies() == [b"2", b"3"])
+        await app.publish("q", 4, key="b")  # the next fetch needs the room
+        await eventually(lambda: file.rows("select attempts, due > 0 from streamfw_message") == [(0, 1)] * 2)
+        (state,) = app.health().states.values()
+        assert (state.state, state.reason, state.ok) == ("limited", "2 messages waiting for a limit", True)
