@@ -19,8 +19,9 @@ from streamfw.message import Outgoing
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.admin.groups import offsets_of
 from streamfw_kafka.errors import DRIVER_ERRORS, translated
+from streamfw_kafka.protocol.assignor import fresh_assignor
 from streamfw_kafka.protocol.clients import use_links
-from streamfw_kafka.protocol.group_consumer import GroupConsumer, fresh_assignor
+from streamfw_kafka.protocol.group_consumer import GroupConsumer
 from streamfw_kafka.publish.publisher import MAX_BYTES
 from streamfw_kafka.settings import Settings, client_arguments
 from streamfw_kafka.topic import Topic, name_mistake, topic_of, whole
@@ -119,7 +120,7 @@ class GroupJoiner:
         settings = self.settings
         arguments = client_arguments(settings)
         return GroupConsumer(
-            fresh_assignor(),
+            fresh_assignor(self.retry_name),
             client_id=self._client_id(),
             group_id=self.subscription.group,
             group_instance_id=self._instance(),

@@ -11,9 +11,9 @@ Theory of operation
        app, one by one (`Solo`). Very many run in groups first, which shrink with each crash.
     3. A message that has died alone and has no attempt left becomes a dead letter without a delivery.
 
-    A suspect does not count as alone while something else might run: a handler that does not end, a retry that falls
-    due, or the handler of a request. Then it takes `GUILTY` crashes. No commit names a message that cannot run, because
-    its pause is not over or another subscriber is alone.
+    A suspect does not count as alone while something else might run: a handler that does not end, or the handler of a
+    request. Then it takes `GUILTY` crashes. No commit names a message that cannot run, because its pause is not over or
+    another subscriber is alone.
 """
 
 from __future__ import annotations
@@ -41,7 +41,6 @@ LOOK: Final = 0.05  # seconds between two looks at a condition that has no signa
 CLEARING: Final = 30.0  # seconds that a suspect waits for running handlers
 APART: Final = 300.0  # seconds that other messages wait for a suspect
 BURIAL: Final = 5.0  # seconds that they wait for its dead letter
-SOON: Final = 2.0  # seconds before a retry falls due from which a suspect is not alone
 
 
 class Recovery:
@@ -217,7 +216,7 @@ class Recovery:
             return False
         try:
             quiet = await self._enter_solo()
-            alone = quiet and len(suspects) == 1 and not self._has_company(suspects[0])
+            alone = quiet and len(suspects) == 1
             announced = not self._interrupted() and await self._announce(
                 suspects, State.ALONE if alone else State.RUNNING
             )
@@ -241,10 +240,13 @@ class Recovery:
         return not entering.cancelled() and entering.result()
 
     async def _clear(self) -> bool:
-        quiet = await self._pump.solo.enter(self._pump, CLEARING)
-        self._entered, self._pump.solo.alone = True, self
+        pump = self._pump
+        await pump.quiesce(CLEARING)  # first, because `Solo` keeps back only the retries that wait already
+        waiting, _ = pump.held
+        quiet = await pump.solo.enter(pump, CLEARING)
+        self._entered, pump.solo.alone = True, self
         self.needs_others.clear()
-        return await self._pump.quiesce(CLEARING) and quiet
+        return quiet and await pump.quiesce(LOOK) and pump.held[0] <= waiting
 
     def _leave_solo(self) -> None:
         if self._entered:
@@ -252,18 +254,12 @@ class Recovery:
             self._pump.solo.leave()
             self._group.progress.set()
 
-    def _has_company(self, suspect: KafkaDelivery) -> bool:
-        """Return whether another handler of this subscriber may begin without a fetch."""
-        others = (one for one in self._out if one is not suspect and _is_open(one))
-        return any(one.part.notes.pause_left(one.offset) < SOON for one in others)
-
     async def _watch(self, suspects: list[KafkaDelivery]) -> None:
         """Keep the other subscribers waiting until the handlers of the suspects have ended, or need them."""
         end = time.monotonic() + APART
         try:
             while not (await self._pump.quiesce(LOOK) or self.needs_others.is_set()) and time.monotonic() < end:
-                if self._has_company(suspects[0]):
-                    self._no_longer_alone(suspects[0])
+                pass
             self._no_longer_alone(suspects[0])
             for one in suspects:
                 one.part.notes.changes += 1
