@@ -77,9 +77,9 @@ class SharedSource(Source):
         self._put_back_soon: asyncio.TimerHandle | None = None
         self._follow_soon: asyncio.TimerHandle | None = None
         reader.replica.on_change.append(self._follow_later)
-        self._cautious = self._stopped = self._closed = self._repeating = False
+        self._cautious = self._stopped = self._closed = self._repeating = self._for_room = False
         host.shared_sources.append(self)
-        subscription.pump.on_crowded = lambda: self._put_back_later(everything=True)
+        subscription.pump.on_crowded = lambda: self._put_back_later(for_room=True)
 
     @property
     def pump(self) -> PumpControl:
@@ -113,9 +113,9 @@ class SharedSource(Source):
 
     async def _claim(self, limit: int, max_bytes: int) -> Sequence[SharedDelivery]:
         if self._cautious:
-            if len(self._out.rows) >= self._hands:
+            if self._idle_hands <= 0:
                 await self._changed.wait_for(1.0)
-            limit = max(1, min(limit, self._hands - len(self._out.rows)))
+            limit = max(1, min(limit, self._idle_hands))
         leases = self._leases
         self._follow_later()
         receive = partial(self.reader.receive, limit, self._lease, run=self._run, max_bytes=max_bytes)
@@ -133,6 +133,11 @@ class SharedSource(Source):
         self._leases.add(batch)
         self._cautious = any([one.recovered for one in batch])  # noqa: C419 - a list is faster
         return await self._with_care(batch) if self._cautious else batch
+
+    @property
+    def _idle_hands(self) -> int:
+        """Messages that wait for a retry or a limit need no worker."""
+        return self._hands - len(self._out.rows) + self.pump.held[0]
 
     def _follow_later(self) -> None:
         if self._run and self._follow_soon is None and self._out.rows:
@@ -153,7 +158,7 @@ class SharedSource(Source):
             for one in dead.values():
                 await self._bury(one)
             return ()
-        room = self._hands - len(self._out.rows) + len(batch)
+        room = self._idle_hands + len(batch)
         count, suspects = deliverable(batch, {one.id: one.recovered for one in batch}, attempts, self._hands, room)
         self._release(batch[count:])
         if not suspects:
@@ -234,8 +239,9 @@ class SharedSource(Source):
         self._retries.add(one.id)
         self._put_back_later()
 
-    def _put_back_later(self, everything: bool = False) -> None:
-        if everything:
+    def _put_back_later(self, for_room: bool = False) -> None:
+        if for_room:
+            self._for_room = True
             self._retries.update([row.id for row in self._out.rows.values()])
         if self._put_back_soon is None:
             self._put_back_soon = self._loop.call_later(_SHORT, self._put_back)
@@ -244,10 +250,11 @@ class SharedSource(Source):
         if self._put_back_soon is not None:
             self._put_back_soon.cancel()
         pump, retries, self._retries, self._put_back_soon = self.pump, self._retries, set(), None
+        for_room, self._for_room = self._for_room and not self._stopped, False
         if not retries:
             return
         behind = []
-        for waiting in pump.take_waiting(lambda one: cast(SharedDelivery, one).id in retries):
+        for waiting in pump.take_waiting(lambda one: cast(SharedDelivery, one).id in retries, for_room):
             one = cast(SharedDelivery, waiting.delivery)
             if not waiting.seconds:
                 behind.append(one)
