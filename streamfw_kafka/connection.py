@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from streamfw.administration import Administration, Detail, Details
+from streamfw.administration import Administration, Detail, Details, Retrying, RetryingMessage
 from streamfw.broker import REPLY_PREFIX, Connection, DeadLetters, Health, Position, QueueStatus, Source, Subscription
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, PublishError
 from streamfw.message import Message, Outgoing
@@ -15,6 +15,7 @@ from streamfw_kafka.admin.dead_letters import KafkaDeadLetters
 from streamfw_kafka.admin.group_status import GroupStatus, lag_detail, read_status
 from streamfw_kafka.admin.groups import Moved, forget_group, near_group, seek_group, withdraw
 from streamfw_kafka.admin.queues import read_queues, read_waiting
+from streamfw_kafka.admin.retries import read_retries
 from streamfw_kafka.consume.joining import GroupJoiner
 from streamfw_kafka.consume.replies import ReplySource
 from streamfw_kafka.consume.source import KafkaSource
@@ -30,7 +31,7 @@ __all__ = ["KafkaConnection", "subscription_mistakes"]
 CLOSE = 5.0  # seconds to finish publishing
 
 
-class KafkaConnection(Administration, Details, SharedTopics, Connection):
+class KafkaConnection(Administration, Details, Retrying, SharedTopics, Connection):
     """Created by `KafkaBroker.connect`. Has one producer, one client for administration, and one consumer per
     source."""
 
@@ -134,6 +135,17 @@ class KafkaConnection(Administration, Details, SharedTopics, Connection):
         if isinstance(subscription.source, Shared):
             return await self.peek_shared(subscription.source, subscription.group, limit)
         return await read_waiting(self.cluster, subscription.name, subscription.group, limit)
+
+    async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
+        """See `Retrying.retries`."""
+        self.check_open()
+        if isinstance(subscription.source, Shared):
+            return await self.shared_retries(subscription.source, subscription, limit)
+        return await read_retries(self.cluster, subscription, limit)
+
+    async def retry_now(self, subscription: Subscription, message_ids: Sequence[str]) -> int:
+        """See `Retrying.retry_now`. Moves none, because only the owner of a partition can."""
+        return 0
 
     async def dead_letters(self, name: str) -> DeadLetters:
         """See `Administration.dead_letters`."""

@@ -153,6 +153,11 @@ EXCEPTIONS: Final = (
     ),
     Exemption(
         ("last error",),
+        lambda it: it.reads("Shared"),
+        "the journal stores a retry's count and pause, and no text, so the error is only in the process's log",
+    ),
+    Exemption(
+        ("last error",),
         lambda it: it.reads("QueueTable"),
         "the table has no column for it, since error= marks dead rows; the process of the retry knows it",
     ),

@@ -8,6 +8,7 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+from streamfw.administration import RetryingMessage
 from streamfw.broker import QueueStatus
 from streamfw.brokerkit.leases.rows import Claim
 
@@ -75,4 +76,25 @@ async def waiting_in(log: ReadableLog, replica: Replica, limit: int) -> list[Sha
     found = [one for one in records if one is not None]
     for one in found:
         one.attempt = machine.tried[one.id].attempts if one.id in machine.tried else 0
+    return found
+
+
+async def retries_in(log: ReadableLog, replica: Replica, limit: int) -> list[RetryingMessage]:
+    """Return the first messages that pause. The journal has no errors."""
+    machine, now = replica.machine, asyncio.get_running_loop().time()
+    pauses = {
+        address: lease
+        for lease in machine.leases.values()
+        if lease.kind != "claimed" and replica.time_of(lease.until) > now
+        for address in lease.addresses
+    }
+    addresses = heapq.nsmallest(limit, pauses)
+    found = []
+    for one in filter(None, await log.read(addresses, Claim(0, 0.0), 1 << 30) if addresses else ()):
+        lease, tried = pauses[one.id], machine.tried[one.id]
+        found.append(RetryingMessage(
+            name=one.name, body=one.body, message_id=one.message_id, key=one.key, attempt=tried.attempts + 1,
+            timestamp=one.timestamp, raw_headers=one.headers, due=time.time() + replica.time_of(lease.until) - now,
+            holds_key=lease.kind == "paused" and machine.backlog.keys[tried.key].locked,
+        ))  # fmt: skip
     return found

@@ -12,6 +12,7 @@
   the crashes during its handler, and its `State`.
 - ``pause``: the time of the last failure, and for each row how much later its retry is due (0: no pause). The unit is a
   tenth of a second. It is a word of its own, because earlier readers of version 2 refuse longer rows.
+- ``errors``: the last errors of the first rows, if there is room.
 
 Times are those of the owner's wall clock. A next owner whose clock is behind waits no longer than the whole pause. If
 the text has no room for exact times, they are rounded up, so that many are equal. Then notes are left out.
@@ -60,6 +61,7 @@ class Note(NamedTuple):
     crashes: int = 0
     state: State = State.WAITING
     due: int = 0
+    error: str = ""
 
     def after_crash(self) -> Note:
         """Return the note as it is after the death of its process."""
@@ -71,6 +73,7 @@ class Note(NamedTuple):
 
 _Count = Annotated[int, msgspec.Meta(ge=0, lt=2**62)]
 _ROWS: Final = msgspec.json.Decoder(list[tuple[_Count, _Count, _Count, State]])
+_ERRORS: Final = msgspec.json.Decoder(list[str])
 _PAUSES: Final = msgspec.json.Decoder(list[_Count])
 
 
@@ -91,7 +94,7 @@ class AttemptNotes:
         crashed = words.get("held", holder) != holder
         notes, self._failed_at = _notes_in(words, offset)
         self.by_offset = {
-            at: note.after_crash() if crashed else Note(note.used, note.crashes, due=note.due)
+            at: note.after_crash() if crashed else Note(note.used, note.crashes, due=note.due, error=note.error)
             for at, note in notes.items()
         }
         self._written: tuple[object, str] = None, ""
@@ -116,13 +119,15 @@ class AttemptNotes:
         note = self.by_offset.get(offset)
         return max(0.0, note.due / _TICKS - time.time()) if note is not None and note.due else 0.0
 
-    def note(self, offset: int, attempt: int, state: State, pause: float = 0.0) -> None:
+    def note(self, offset: int, attempt: int, state: State, pause: float = 0.0, error: str = "") -> None:
         """Note the current attempt of a message, or its next one and the seconds until then."""
         due = 0
         if pause:
             now = time.time()
             self._failed_at, due = int(now * _TICKS), math.ceil((now + min(pause, _LONGEST)) * _TICKS)
-        self.by_offset[offset] = Note(attempt - 1, self.crashes(offset), state, due)
+        self.by_offset[offset] = Note(
+            attempt - 1, self.crashes(offset), state, due, error.encode("utf-8", "replace").decode()
+        )
         self.changes += 1
 
     def forget(self, offsets: Iterable[int]) -> None:
@@ -156,7 +161,7 @@ class AttemptNotes:
                 pauses = [_rounded_pause(note.due, self._failed_at, bits) for _, note in rising]
                 words = f"{tried} pause={self._failed_at}:{_packed(pauses)}" if any(pauses) else tried
                 if len(words) <= _ROOM:
-                    return words
+                    return words + _errors_word([note.error for _, note in rising[:100]], _ROOM - len(words))
             del notes[int(len(notes) * 0.95 * _ROOM / len(words)) :]
         return ""
 
@@ -175,6 +180,14 @@ def _rounded_pause(due: int, since: int, bits: int) -> int:
         return 0
     step = 1 << max(0, (due - since).bit_length() - bits)
     return -(-due // step) * step - since
+
+
+def _errors_word(errors: list[str], room: int) -> str:
+    while any(errors):
+        if len(word := f" errors={_packed(errors)}") <= room:
+            return word
+        del errors[len(errors) // 2 :]
+    return ""
 
 
 def _packed(rows: Sequence[object]) -> str:
@@ -196,8 +209,9 @@ def _notes_in(words: dict[str, str], offset: int) -> tuple[dict[int, Note], int]
     if len(pauses) != len(rows) or not (stamp.isdecimal() and len(stamp) < 19):
         stamp, pauses = "0", [0] * len(rows)
     since = min(int(stamp), int(time.time() * _TICKS))
+    errors = iter(_unpacked(words.get("errors", ""), _ERRORS))
     notes = {}
     for (distance, used, crashes, state), pause in zip(rows, pauses, strict=True):
         offset += distance
-        notes[offset] = Note(used, crashes, state, since + pause if pause else 0)
+        notes[offset] = Note(used, crashes, state, since + pause if pause else 0, next(errors, ""))
     return notes, since

@@ -78,12 +78,16 @@ class OwnedPartition:
             gap += records[-1].offset - first - count + 1
         self.gaps += gap
 
+    def was_finished(self, offset: int) -> bool:
+        """Return whether a message was finished before this epoch."""
+        index = offset - self.start
+        return self.finished[index : index + 1] == "0"
+
     def without_finished(self, deliveries: Sequence[KafkaDelivery]) -> list[KafkaDelivery]:
         """Return the deliveries that were not finished before this epoch. The others count as settled."""
         left: list[KafkaDelivery] = []
         for delivery in deliveries:
-            index = delivery.offset - self.start
-            if self.finished[index : index + 1] == "0":
+            if self.was_finished(delivery.offset):
                 self.mark.resolve(delivery.offset)
             else:
                 left.append(delivery)
@@ -96,6 +100,7 @@ class OwnedPartition:
         for delivery in deliveries:
             if (note := self.notes.by_offset.get(delivery.offset)) is not None:
                 delivery.attempt = max(delivery.attempt, note.used + 1)
+                delivery.last_error = note.error or delivery.last_error
 
     @property
     def done_behind(self) -> int:

@@ -24,15 +24,26 @@ from typing import Final
 
 from streamfw.broker import Delivery, Settlement
 from streamfw.errors import BrokerError, BrokerUnavailable, PublishError, Unsupported
-from streamfw.message import ORIGIN_OFFSET, ORIGIN_PARTITION, Headers, Outgoing
+from streamfw.message import LAST_ERROR, ORIGIN_OFFSET, ORIGIN_PARTITION, Headers, Outgoing
 from streamfw.outcome import Ack, Drop, Retry
+from streamfw.util.printable import one_line
 from streamfw_kafka.publish.publisher import size_of
 
 from .joining import GroupJoiner
 from .membership import Membership
 from .partition import KafkaDelivery, OwnedPartition
 
-__all__ = ["ADDED", "ATTEMPT", "NOT_BEFORE", "PUBLISHED", "LongPauseRewriter", "RetryWriter", "Waiting", "retry_copy"]
+__all__ = [
+    "ADDED",
+    "ATTEMPT",
+    "NOT_BEFORE",
+    "PUBLISHED",
+    "LongPauseRewriter",
+    "RetryWriter",
+    "Waiting",
+    "restored",
+    "retry_copy",
+]
 
 log = logging.getLogger("streamfw.kafka")
 
@@ -40,12 +51,12 @@ ATTEMPT: Final = "streamfw-attempt"
 NOT_BEFORE: Final = "streamfw-not-before"
 PUBLISHED: Final = "streamfw-published"
 ADDED: Final = 400
-"""The size of the headers that a copy has in addition, in bytes, at most."""
+"""The size of the headers that a copy has in addition, in bytes, at most. The text of its error is not included."""
 PACE: Final = 500
 """The number of messages per second that may be written again."""
 SOON: Final = 10.0
 """Pauses that end within this number of seconds are not written again."""
-_OURS: Final = frozenset({ATTEMPT, NOT_BEFORE, PUBLISHED, ORIGIN_PARTITION, ORIGIN_OFFSET})
+_OURS: Final = frozenset({ATTEMPT, LAST_ERROR, NOT_BEFORE, PUBLISHED, ORIGIN_PARTITION, ORIGIN_OFFSET})
 
 
 def retry_copy(delivery: KafkaDelivery, topic: str, retry: Retry) -> Outgoing:
@@ -57,12 +68,14 @@ def retry_copy(delivery: KafkaDelivery, topic: str, retry: Retry) -> Outgoing:
 
 def _copy(delivery: KafkaDelivery, topic: str, attempt: int, when: int) -> Outgoing:
     """Return the message for the retry topic. It may run at `when` (milliseconds since 1970)."""
-    told = {
+    told: dict[str, str | bytes] = {
         ATTEMPT: str(attempt),
         NOT_BEFORE: str(when),
         PUBLISHED: str(delivery.published),
         **delivery.origin_headers(),
     }
+    if delivery.last_error:
+        told[LAST_ERROR] = _error_of(delivery)
     return Outgoing(
         name=topic,
         body=delivery.body,
@@ -73,19 +86,24 @@ def _copy(delivery: KafkaDelivery, topic: str, attempt: int, when: int) -> Outgo
     )
 
 
+def _error_of(delivery: Delivery) -> bytes:
+    return delivery.last_error.encode("utf-8", "replace")
+
+
 def _number(headers: Headers, name: str, least: int) -> int:
     """Return a header's number, or `least` if it cannot be read. Anybody may write to the topic."""
     value = headers.raw(name)
     return max(least, int(value)) if value is not None and value.isdigit() and len(value) < 19 else least
 
 
-def _restored(delivery: KafkaDelivery, name: str) -> int:
+def restored(delivery: KafkaDelivery, name: str) -> int:
     """Turn a delivery of the retry topic into one of the topic `name`, with its attempt. Return when it may run
     (milliseconds since 1970)."""
     headers = delivery.headers
     places = ((each, _number(headers, each, -1)) for each in (ORIGIN_PARTITION, ORIGIN_OFFSET))
     delivery.name = name
     delivery.attempt = _number(headers, ATTEMPT, 1)
+    delivery.last_error = one_line((headers.raw(LAST_ERROR) or b"")[:2000].decode("utf-8", "replace"))
     delivery.raw_headers = Headers.of(tuple(pair for pair in headers.pairs if pair[0] not in _OURS))
     delivery.published = _number(headers, PUBLISHED, 0) or delivery.published
     delivery.place = {each: str(number) for each, number in places if number >= 0}
@@ -132,11 +150,12 @@ class RetryWriter:
         """See `Source.can_retry`. A copy has additional headers, and the retry topic has a size limit. With compression
         the size is unknown."""
         limit, most = self._opening.retry_limit, self._settings.max_batch
-        if most is not None and size_of(delivery) + ADDED > most:
+        size = size_of(delivery) + ADDED + len(_error_of(delivery))
+        if most is not None and size > most:
             return False
         if limit is None or self._settings.compression != "none":
             return True
-        return size_of(delivery) + ADDED <= limit
+        return size <= limit
 
 
 class Waiting:
@@ -156,7 +175,7 @@ class Waiting:
         """Keep the deliveries that have to wait, and return the others."""
         due: list[KafkaDelivery] = []
         for delivery in deliveries:
-            when = _restored(delivery, self._name)
+            when = restored(delivery, self._name)
             if when <= now * 1000:
                 due.append(delivery)
             else:

@@ -336,7 +336,7 @@ class KafkaSource(Source):
         """See `Source.note_attempt`. The next commit stores it."""
         assert isinstance(delivery, KafkaDelivery)
         pause = self._subscription.pump.pause_left(delivery)
-        delivery.part.notes.note(delivery.offset, delivery.attempt, State.WAITING, pause)
+        delivery.part.notes.note(delivery.offset, delivery.attempt, State.WAITING, pause, delivery.last_error)
         self.group.resolved += 1
         if self.group.resolved >= self.group.awaited:
             self.group.tick.set()

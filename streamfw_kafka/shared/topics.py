@@ -6,10 +6,11 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import cached_property
 
+from streamfw.administration import RetryingMessage
 from streamfw.broker import QueueStatus, Subscription
 from streamfw.message import Message
 from streamfw.shared.contracts import JournalStore, Removed
-from streamfw.shared.inspection import inspecting, status_of, waiting_in
+from streamfw.shared.inspection import inspecting, retries_in, status_of, waiting_in
 from streamfw.shared.options import Shared
 from streamfw.shared.replica import Replica
 from streamfw.shared.source import SharedSources
@@ -87,6 +88,13 @@ class SharedTopics(SharedSources):
         with suppress(Removed, MissingTopic):
             async with self._inspecting(shared, group) as (log, replica, _):
                 return await waiting_in(log, replica, limit)
+        return ()
+
+    async def shared_retries(self, shared: Shared, subscription: Subscription, limit: int) -> Sequence[RetryingMessage]:
+        """See `Retrying.retries`."""
+        with suppress(Removed, MissingTopic):
+            async with self._inspecting(shared, subscription.group) as (log, replica, _):
+                return await retries_in(log, replica, limit)
         return ()
 
     async def withdraw_shared(self, shared: Shared, group: str) -> int:

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 from aiokafka import AIOKafkaConsumer, TopicPartition
 
-from streamfw import Message, Retry, subscriber
+from streamfw import Backoff, Message, Retry, subscriber
 from streamfw.message import ERROR_TYPE, ORIGIN_ATTEMPT
 from streamfw_kafka import Topic
 from streamfw_kafka.consume import attempts as stored
@@ -21,7 +21,17 @@ from streamfw_kafka.consume.attempts import AttemptNotes, State
 from streamfw_kafka.consume.finished import finished_in
 from streamfw_kafka.consume.partition import OwnedPartition
 from tests.helpers import eventually, pumps_of
-from tests.kafka.kafka_apps import all_committed, app_of, fill, filled, numbers, source_of, topic
+from tests.kafka.kafka_apps import (
+    all_committed,
+    app_of,
+    broker_of,
+    fill,
+    filled,
+    numbers,
+    source_of,
+    subscription,
+    topic,
+)
 from tests.kafka.kafka_kit import desk, read
 from tests.releases.conftest import release as release
 from tests.releases.conftest import unpack as unpack
@@ -114,6 +124,32 @@ async def test_attempts_and_pauses_continue_after_a_restart_which_is_no_crash(ka
             assert "held=" in await text_of(kafka, name)
         assert not {"held", "care"} & {word.partition("=")[0] for word in (await text_of(kafka, name)).split()}
     assert attempts == [1, 2, 3] and len(await read(kafka, f"{name}.dead")) == 1
+
+
+@pytest.mark.parametrize("retry_topic", [False, True])
+async def test_waiting_retries_are_listed_with_their_errors(kafka, retry_topic):
+    name = await filled(kafka, 3, 1)
+    source = Topic(name, retry_topic=retry_topic)
+
+    @subscriber(source, backoff=Backoff(first=600, max=600, jitter=False))
+    async def handle(number: int) -> None:
+        if number != 1:
+            raise ValueError(f"no {number}")
+
+    async with app_of(kafka, handle, name=name).running(), broker_of(kafka).connect() as connection:
+
+        async def both():
+            found = await connection.retries(subscription(source, name))
+            return found if len(found) == 2 else None
+
+        found = sorted(await eventually(both), key=lambda one: one.body)
+        assert len(await connection.retries(subscription(name, name), 1)) == 1
+        assert not await connection.retries(subscription(name, "nobody"))
+    assert [(one.name, one.body, one.attempt, len(one.headers)) for one in found] == [
+        (name, b"0", 2, 0),
+        (name, b"2", 2, 0),
+    ]
+    assert "no 0" in found[0].error and "no 2" in found[1].error and found[0].due > time.time() + 400
 
 
 async def test_a_pause_outlasts_a_crash_and_holds_only_its_key(kafka):
@@ -247,7 +283,7 @@ def test_the_text_fits_and_keeps_the_running_message():
         if rng.random() < 0.5:
             part.mark.resolve(offset)
         else:
-            part.notes.note(offset, rng.randint(2, 9), State.WAITING)
+            part.notes.note(offset, rng.randint(2, 9), State.WAITING, error=rng.randbytes(20).hex())
     part.notes.note(start + 49_999, 1, State.RUNNING)
     text = part.facts()
     assert len(text) <= 4096 and len(finished_in(text, start)) >= 15_000
