@@ -14,11 +14,12 @@ from typing import Final
 import asyncpg
 from msgspec.structs import replace
 
+from streamfw.administration import RetryingMessage
 from streamfw.broker import DeadLetters, QueueStatus, Subscription
 from streamfw.errors import BrokerError, BrokerRefused
 from streamfw.message import Message
 from streamfw.shared.contracts import JournalStore, Removed
-from streamfw.shared.inspection import inspecting, status_of, waiting_in
+from streamfw.shared.inspection import inspecting, retries_in, status_of, waiting_in
 from streamfw.shared.source import SharedSources
 from streamfw_postgres.admin.administration import PostgresAdministration
 from streamfw_postgres.consume.polling import Poller
@@ -248,6 +249,15 @@ class PostgresLogs(PostgresAdministration, SharedSources, JournalStore):
                     found = await waiting_in(log, replica, limit)
                 return [*found, *await super().peek(Subscription(table.name, INTAKE), limit - len(found))]
         return await super().peek(subscription, limit)
+
+    async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
+        """See `Retrying.retries`."""
+        group = subscription.group.removesuffix(_BESIDE_QUEUE)
+        for table in await self._logs_of(subscription.name, subscription.group):
+            with suppress(Removed):
+                async with inspecting(log := OpenLog(table), self, group) as replica:
+                    return await retries_in(log, replica, limit)
+        return await super().retries(subscription, limit)
 
     async def withdraw(self, name: str, group: str) -> int:
         """See `Administration.withdraw`. A log outlives its groups, and is dropped with its intake."""

@@ -2,6 +2,7 @@
 
 import random
 import secrets
+import time
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
@@ -9,13 +10,14 @@ import pytest
 from aiokafka import AIOKafkaProducer, TopicPartition
 from aiokafka.admin import AIOKafkaAdminClient
 
-from streamfw import App, DeadLetter, Shared, subscriber
+from streamfw import App, DeadLetter, Retry, Shared, subscriber
+from streamfw.broker import Subscription
 from streamfw.errors import BrokerUnavailable
 from streamfw.shared.reader import Reader
 from streamfw.testing.conformance._kit import outgoing
 from streamfw_kafka import KafkaBroker, Topic
 from streamfw_kafka.shared import chunks, topic_log
-from streamfw_postgres import PostgresBroker
+from streamfw_postgres import Log, PostgresBroker
 from tests.helpers import eventually
 
 LONG = 600.0
@@ -53,6 +55,22 @@ async def take(reader, count):
         await reader.finish([one.receipt for one in some])
         found += [int(one.body) for one in some]
     return found
+
+
+@pytest.mark.parametrize(("broker", "order"), [("default", None), ("db", "key")])
+async def test_waiting_retries_are_listed(site, broker, order):
+    source = Shared(Log(site.name)) if broker == "db" else Shared(Topic(site.name), store="db")
+
+    @subscriber(source, broker=broker, group="g", ordered_by=order)
+    async def fail(number: int) -> None:
+        raise Retry(LONG)
+
+    async with App(fail, brokers=site.brokers).running() as app, site.brokers[broker].connect() as connection:
+        await app.publish(site.name, 1, key="k", broker=broker)
+        listed = Subscription(site.name, "g", source=source.within(site.brokers, None))
+        (one,) = await eventually(lambda: connection.retries(listed))
+    assert (one.body, one.key, one.attempt, one.holds_key) == (b"1", "k", 2, order is not None)
+    assert time.time() + LONG / 2 < one.due < time.time() + LONG + 1
 
 
 async def test_aborted_records_and_markers_are_skipped(site, kafka):
