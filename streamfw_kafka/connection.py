@@ -15,10 +15,10 @@ from streamfw_kafka.admin.dead_letters import KafkaDeadLetters
 from streamfw_kafka.admin.group_status import GroupStatus, lag_detail, read_status
 from streamfw_kafka.admin.groups import Moved, forget_group, near_group, seek_group, withdraw
 from streamfw_kafka.admin.queues import read_queues, read_waiting
-from streamfw_kafka.admin.retries import read_retries
 from streamfw_kafka.consume.joining import GroupJoiner
 from streamfw_kafka.consume.replies import ReplySource
 from streamfw_kafka.consume.source import KafkaSource
+from streamfw_kafka.consume.stored_retries import read_retries
 from streamfw_kafka.consume.transactions import Transactions
 from streamfw_kafka.publish.publisher import KafkaPublisher
 

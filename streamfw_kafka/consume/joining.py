@@ -19,9 +19,8 @@ from streamfw.message import Outgoing
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.admin.groups import offsets_of
 from streamfw_kafka.errors import DRIVER_ERRORS, translated
-from streamfw_kafka.protocol.assignor import fresh_assignor
 from streamfw_kafka.protocol.clients import use_links
-from streamfw_kafka.protocol.group_consumer import GroupConsumer
+from streamfw_kafka.protocol.group_consumer import GroupConsumer, fresh_assignor
 from streamfw_kafka.publish.publisher import MAX_BYTES
 from streamfw_kafka.settings import Settings, client_arguments
 from streamfw_kafka.topic import Topic, name_mistake, topic_of, whole

@@ -41,7 +41,7 @@ __all__ = [
     "LongPauseRewriter",
     "RetryWriter",
     "Waiting",
-    "restored",
+    "restore_copy",
     "retry_copy",
 ]
 
@@ -96,7 +96,7 @@ def _number(headers: Headers, name: str, least: int) -> int:
     return max(least, int(value)) if value is not None and value.isdigit() and len(value) < 19 else least
 
 
-def restored(delivery: KafkaDelivery, name: str) -> int:
+def restore_copy(delivery: KafkaDelivery, name: str) -> int:
     """Turn a delivery of the retry topic into one of the topic `name`, with its attempt. Return when it may run
     (milliseconds since 1970)."""
     headers = delivery.headers
@@ -175,7 +175,7 @@ class Waiting:
         """Keep the deliveries that have to wait, and return the others."""
         due: list[KafkaDelivery] = []
         for delivery in deliveries:
-            when = restored(delivery, self._name)
+            when = restore_copy(delivery, self._name)
             if when <= now * 1000:
                 due.append(delivery)
             else:

@@ -9,12 +9,10 @@ from typing import Any
 from aiokafka.coordinator.assignors.sticky.sticky_assignor import StickyPartitionAssignor
 from aiokafka.coordinator.protocol import ConsumerProtocolMemberAssignment, ConsumerProtocolMemberMetadata
 
-from .group_consumer import NO_GENERATION
-
-__all__ = ["fresh_assignor"]
+__all__ = ["RetryAwareAssignor"]
 
 
-class _Sticky(StickyPartitionAssignor):  # type: ignore[misc, unused-ignore]  # no types in every version of aiokafka
+class RetryAwareAssignor(StickyPartitionAssignor):  # type: ignore[misc, unused-ignore]
     """Balances retry topics apart from the others. Otherwise a member may get only partitions that are mostly idle."""
 
     retry_name: str | None = None
@@ -36,10 +34,3 @@ class _Sticky(StickyPartitionAssignor):  # type: ignore[misc, unused-ignore]  # 
         return {
             name: ConsumerProtocolMemberAssignment(cls.version, sorted(given), b"") for name, given in found.items()
         }
-
-
-def fresh_assignor(retry_name: str | None = None) -> type[StickyPartitionAssignor]:
-    """Return a sticky assignor class for one consumer. aiokafka keeps the assignor's state on the class, so two
-    consumers of one process would overwrite each other's."""
-    state = {"member_assignment": None, "generation": NO_GENERATION, "retry_name": retry_name}
-    return type("Sticky", (_Sticky,), state)

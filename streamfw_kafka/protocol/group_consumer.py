@@ -26,10 +26,11 @@ from aiokafka.protocol.group import JoinGroupRequest, LeaveGroupRequest
 from aiokafka.protocol.metadata import MetadataRequest
 from aiokafka.structs import OffsetAndMetadata
 
+from .assignor import RetryAwareAssignor
 from .clients import throttled
 from .committed_offsets import RETRY_PAUSE, StableOffsetFetchRequest, offsets_in
 
-__all__ = ["NOTHING", "NO_GENERATION", "GroupConsumer", "forbid_creation"]
+__all__ = ["NOTHING", "NO_GENERATION", "GroupConsumer", "forbid_creation", "fresh_assignor"]
 
 # aiokafka logs errors that it retries by itself. Errors that it does not retry are raised here. If logging is not
 # configured, Python would print all of them.
@@ -59,6 +60,13 @@ QUIET_WAIT = 500  # milliseconds that the server may wait for records after a qu
 NO_GENERATION = -1
 """The generation of a consumer that is not a member. A group without members would accept a commit under it, so none is
 sent."""
+
+
+def fresh_assignor(retry_name: str | None = None) -> type[StickyPartitionAssignor]:
+    """Return a sticky assignor class for one consumer. aiokafka keeps the assignor's state on the class, so two
+    consumers of one process would overwrite each other's."""
+    state = {"member_assignment": None, "generation": NO_GENERATION, "retry_name": retry_name}
+    return type("Sticky", (RetryAwareAssignor,), state)
 
 
 Make: TypeAlias = Callable[[TopicPartition, Iterable[Any]], "list[Any]"]

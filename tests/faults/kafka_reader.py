@@ -15,7 +15,7 @@ from streamfw_kafka import KafkaBroker, Topic
 from streamfw_kafka.consume.membership import Membership
 from streamfw_kafka.consume.partition import KafkaDelivery
 from streamfw_kafka.consume.source import KafkaSource
-from streamfw_kafka.protocol.assignor import fresh_assignor
+from streamfw_kafka.protocol.group_consumer import fresh_assignor
 from tests.helpers import eventually, pumps_of
 from tests.services.kafka import Kafka
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 
-from streamfw_kafka.protocol.assignor import fresh_assignor
+from streamfw_kafka.protocol.group_consumer import fresh_assignor
 from tests.faults.kafka_copier import GROUP, Work
 from tests.faults.pace import Pace
 from tests.helpers import eventually

@@ -13,8 +13,7 @@ from aiokafka import AIOKafkaProducer, TopicPartition
 from streamfw import App, subscriber
 from streamfw.errors import BrokerRefused, TooLarge
 from streamfw_kafka import KafkaBroker, Topic
-from streamfw_kafka.protocol.assignor import fresh_assignor
-from streamfw_kafka.protocol.group_consumer import GroupConsumer
+from streamfw_kafka.protocol.group_consumer import GroupConsumer, fresh_assignor
 from tests.helpers import eventually
 from tests.kafka.kafka_apps import (
     GROUP,

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from streamfw_kafka.protocol.assignor import fresh_assignor
+from streamfw_kafka.protocol.group_consumer import fresh_assignor
 
 
 @pytest.mark.parametrize("retry", ["jobs.shop.retry", "later"])

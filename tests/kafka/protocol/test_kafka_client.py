@@ -23,8 +23,7 @@ from aiokafka.protocol.metadata import MetadataRequest
 from aiokafka.record.default_records import _DefaultRecordBatchBuilderPy, _DefaultRecordBatchPy
 
 import streamfw_kafka
-from streamfw_kafka.protocol.assignor import fresh_assignor
-from streamfw_kafka.protocol.group_consumer import NO_GENERATION, NOTHING, GroupConsumer
+from streamfw_kafka.protocol.group_consumer import NO_GENERATION, NOTHING, GroupConsumer, fresh_assignor
 from tests.helpers import eventually
 from tests.kafka.kafka_apps import fill, filled, topic
 from tests.kafka.kafka_kit import new_name

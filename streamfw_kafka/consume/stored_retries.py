@@ -9,12 +9,12 @@ from aiokafka import TopicPartition
 
 from streamfw.administration import RetryingMessage
 from streamfw.broker import Subscription
-from streamfw_kafka.consume.partition import KafkaDelivery, OwnedPartition, maker_of
-from streamfw_kafka.consume.retry_topic import restored
+from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.protocol.log_reader import reading
 from streamfw_kafka.topic import topic_of
 
-from .cluster import Cluster
+from .partition import KafkaDelivery, OwnedPartition, maker_of
+from .retry_topic import restore_copy
 
 __all__ = ["read_retries"]
 
@@ -54,7 +54,7 @@ async def read_retries(cluster: Cluster, subscription: Subscription, limit: int)
 
 def _if_waiting(one: KafkaDelivery, subscription: Subscription, is_copy: bool) -> list[RetryingMessage]:
     part, now = one.part, time.time()
-    due = restored(one, subscription.name) / 1000 if is_copy else 0.0
+    due = restore_copy(one, subscription.name) / 1000 if is_copy else 0.0
     part.restore_attempts([one])
     pause = part.notes.pause_left(one.offset)
     if part.was_finished(one.offset) or (due <= now and not pause):
