@@ -159,8 +159,8 @@ both for your own subscribers. This page is rendered from the code.
 ## Promises
 
 {promises}
-[Outcomes, order, batches and limits](handlers.md) have no exceptions: a broker keeps them, or refuses them at build. A
-message that kills its process makes no other message a dead letter, also where it does not become one itself.
+[Outcomes, order, batches and limits](handlers.md) have no exceptions: a broker keeps them, or refuses them at build.
+Where a message that kills its process comes for ever, it makes no other message a dead letter either.
 
 ## Exceptions
 
@@ -175,7 +175,7 @@ for it.
 _POSTGRES, _MYSQL, _SQLITE = "postgres://example/shop", "mysql://user@example/shop", "sqlite:///shop.db"
 _KAFKA, _RABBIT, _REDIS = "kafka://example", "amqp://example", "redis://example"
 _ROLES: dict[str, Any] = {role: role for role in ("id", "attempts", "due", "key", "headers", "payload")}
-_LEASED = _ROLES | {"leased_until": "leased_until"}
+_LEASED: dict[str, Any] = _ROLES | {"leased_until": "leased_until"}
 # The forms that the table of exceptions names: a broker and a source object.
 FORMS: dict[str, tuple[Broker, object]] = {
     "memory": (MemoryBroker("memory://"), None),
