@@ -153,6 +153,11 @@ EXCEPTIONS: Final = (
     ),
     Exemption(
         ("last error",),
+        lambda it: it.broker == "amqp" and (it.can.attempts == "process" or not (it.ordered or it.reads("Stream"))),
+        "only notes can be listed, because reading a retry queue would change the pauses of its messages",
+    ),
+    Exemption(
+        ("last error",),
         lambda it: it.reads("Shared"),
         "the journal stores a retry's count and pause, and no text, so the error is only in the process's log",
     ),
