@@ -106,8 +106,8 @@ class Properties(msgspec.Struct, gc=False, kw_only=True):
 
 
 class RawDelivery(Protocol):
-    """A message as it arrived. Except for `tag` and `body`, attributes may be decoded at each access, so read them
-    once.
+    """A message as it arrived. Except for `tag`, `body` and `redelivered`, attributes may be decoded at each access,
+    so read them once.
 
     `routing_key`, `exchange` and `properties` raise `ValueError` if the sender's data is malformed. Then only this
     message is bad, not the channel.

@@ -83,13 +83,15 @@ def _text(data: bytes, at: int) -> str:
 class FastDelivery(RawDelivery):
     """A delivery as slices of its frames, which are decoded when they are used."""
 
-    __slots__ = ("_method", "_properties", "body", "tag")
+    __slots__ = ("_method", "_properties", "body", "redelivered", "tag")
     tag: int
+    redelivered: bool
     body: bytes
 
     def __init__(self, tag: int, method: bytes, properties: bytes, body: bytes) -> None:
         self.tag = tag
         self.body = body
+        self.redelivered = method[9 + method[0]] & 1 != 0
         self._method = method
         self._properties = properties
 
@@ -99,11 +101,6 @@ class FastDelivery(RawDelivery):
     def consumer_tag(self) -> str:
         method = self._method
         return method[1 : 1 + method[0]].decode()
-
-    @property
-    def redelivered(self) -> bool:
-        method = self._method
-        return method[9 + method[0]] & 1 != 0
 
     @property
     def exchange(self) -> str:

@@ -34,23 +34,21 @@ __all__ = ["LibraryChannel", "LibraryConnection", "LibraryDelivery"]
 class LibraryDelivery(RawDelivery):
     """A frame that pamqp has decoded, with our names."""
 
-    __slots__ = ("_frame", "_header", "body", "tag")
+    __slots__ = ("_frame", "_header", "body", "redelivered", "tag")
     tag: int
+    redelivered: bool
     body: bytes
 
     def __init__(self, tag: int, frame: commands.Basic.Deliver, header: ContentHeader, body: bytes) -> None:
         self.tag = tag
         self.body = body
+        self.redelivered = frame.redelivered is True
         self._frame = frame
         self._header = header
 
     @property
     def consumer_tag(self) -> str:
         return self._frame.consumer_tag or ""
-
-    @property
-    def redelivered(self) -> bool:
-        return bool(self._frame.redelivered)
 
     @property
     def exchange(self) -> str:
