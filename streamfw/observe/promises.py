@@ -118,11 +118,17 @@ EXCEPTIONS: Final = (
         "the group stores one position, so a stop repeats what finished behind an unfinished message",
     ),
     Exemption(
-        ("pause lasts", "count lasts", "crash counts", "killer ends"),
+        ("pause lasts", "count lasts", "last error", "crash counts", "killer ends"),
         lambda it: it.broker == "amqp" and it.can.attempts == "process",
         "no queue for notes is declared, so after a stop a retry comes at once, as attempt 1, and only the server's "
         "delivery limit ends a message that kills its process, with the others in that process",
         where="RabbitMQ without declarations, with `retry=False`, or on a temporary queue",
+    ),
+    Exemption(
+        ("last error",),
+        lambda it: it.broker == "amqp" and it.can.retry and not it.ordered,
+        "reading the retry queues would change their pauses, so the error is only in the process's log",
+        where="RabbitMQ's queues without an order",
     ),
     Exemption(
         ("crash counts", "killer ends"),
