@@ -128,6 +128,7 @@ class Builder:
         self._no_twins(enabled)
         subscribers = [built for declaration in enabled if (built := self._subscriber(declaration)) is not None]
         for name, broker in self._brokers.items():
+            self._publish_paths[name].timed = any(one.declaration.timeout is not None for one in subscribers)
             for mistake in broker.mistakes_of_all(subscriptions_at(name, subscribers)):
                 self.wrong(f"broker {name!r}", mistake)
         components = self._check_components(enabled, subscribers)

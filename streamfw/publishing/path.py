@@ -14,6 +14,7 @@ It sees everything that handlers and the app publish, including requests and rep
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
@@ -27,6 +28,7 @@ from streamfw.errors import (
     CodecUnavailable,
     DecodeError,
     Duplicate,
+    OutcomeUnknown,
     PublishError,
     Rejected,
     TooLarge,
@@ -50,6 +52,7 @@ from streamfw.middleware import NextPublish, PublishMiddleware, compose
 from streamfw.outbox.outbox import Outbox, OutboxUnit
 from streamfw.outbox.ownership import Origin
 from streamfw.runtime.reachability import Reachability
+from streamfw.runtime.slot import SLOT
 from streamfw.tables.options import needs_column
 from streamfw.tables.publishing import ROWS, check_message, fields_of, rejected
 from streamfw.tables.routes import TableRoutes
@@ -196,6 +199,7 @@ class PublishPath:
     - `reachability`: shared with the broker's subscribers.
     - `outbox`: stores messages which are published in a transaction of its store. `origin` goes with them.
     - `may_be_away`: a store takes messages for this broker, so the app starts without it.
+    - `timed`: a subscriber of the app has a timeout, so the time of a publish matters.
     - `routes`: the broker's routes to tables, if it has any.
     - `strict_names`: messages to a name without subscribers are refused, also by brokers that would keep them.
     """
@@ -219,6 +223,7 @@ class PublishPath:
         self.origin: Origin | None = None
         self.routes: TableRoutes | None = None
         self.may_be_away = self._stores_all
+        self.timed = False
         self._strict_names = strict_names
         self.broker, self.codec, self._capabilities = broker, codec, capabilities
         self._connection, self._inbox, self._caller_transaction = connection, inbox, caller_transaction
@@ -283,7 +288,7 @@ class PublishPath:
             raise kind(why, name=message.name, message_id=message.message_id)
 
     async def _send(self, message: Outgoing) -> None:
-        size = 0
+        size, began = 0, time.monotonic() if self.timed else None
         self._waiting += 1
         try:
             if self._waiting > FEW:
@@ -311,6 +316,10 @@ class PublishPath:
         except Exception as error:
             self.refused += 1
             self.reachability.publish_failed(error)
+            self._note_unanswered(message, began)
+            raise
+        except asyncio.CancelledError:
+            self._note_unanswered(message, began)
             raise
         finally:
             self._waiting -= 1
@@ -318,6 +327,14 @@ class PublishPath:
         self.published += 1
         if self.reachability.refusal is not None and message.using is None:
             self.reachability.publish_worked()
+
+    def _note_unanswered(self, message: Outgoing, began: float | None) -> None:
+        """Blame the broker for a handler's timeout, if this publish has taken most of the time."""
+        if began is None or (slot := SLOT.get(None)) is None or not slot.mostly_waited(time.monotonic() - began):
+            return
+        why = f"broker {self.broker!r} has not accepted the message within the handler's timeout"
+        slot.unanswered = OutcomeUnknown(why, name=message.name, message_id=message.message_id)
+        self.reachability.publish_failed(slot.unanswered)
 
     async def publish(self, name: str, payload: object, **options: Unpack[PublishOptions]) -> str:
         """Publish, and return the message id when the broker has accepted the message. Raises `PublishError`."""
@@ -400,7 +417,11 @@ class PublishPath:
                         raise result
                     answers.append(result)
             return answers
-        told = await self._target(messages[0]).publish(messages) or [None] * len(messages)
+        began = time.monotonic() if self.timed and len(messages) <= FEW else None  # many take long on any broker
+        try:
+            told = await self._target(messages[0]).publish(messages) or [None] * len(messages)
+        finally:
+            self._note_unanswered(messages[0], began)
         self._count(told)
         return told
 

@@ -260,7 +260,7 @@ class BatchWorkerPool(WorkerPool):
         if first is RELEASE:
             return [RELEASE] * len(good)
         if isinstance(error, asyncio.CancelledError) and slot.expired:
-            error = self.timed_out(error)
+            error = self.timed_out(slot, error)
         return [first, *(self.policy.outcome(message, error) for message in good[1:])]
 
     def _acknowledge(self, messages: list[Delivery], lanes: dict[Hashable, None]) -> None:

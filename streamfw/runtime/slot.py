@@ -21,7 +21,8 @@ class Slot:
     """The visible state of a worker. Its handler runs on `message` since `started`. The timeout reads both.
 
     `holds` are the messages that it will begin next. Whoever holds or ends the pool takes them by emptying the list, so
-    the worker checks it when it continues. `in_thread`: the handler runs in a thread.
+    the worker checks it when it continues. `in_thread`: the handler runs in a thread. `unanswered`: the error of a
+    publish that has used up the handler's timeout.
     """
 
     __slots__ = (
@@ -38,6 +39,7 @@ class Slot:
         "started",
         "stubborn",
         "task",
+        "unanswered",
     )
     task: Worker
     reserve: Callable[[Slot], Delivery | None]  # see `WorkerPool.reserve`
@@ -54,6 +56,7 @@ class Slot:
         self.stubborn = False  # the handler ignores its cancellation
         self.drained = False  # cancelled by the drain
         self.holds: list[Delivery] = []
+        self.unanswered: Exception | None = None
 
     @property
     def busy(self) -> bool:
@@ -83,7 +86,11 @@ class Slot:
 
     def restart(self) -> None:
         """Give the next piece of work the whole timeout, because it belongs to another message."""
-        self.started, self.expired = self.clock(), False
+        self.started, self.expired, self.unanswered = self.clock(), False, None
+
+    def mostly_waited(self, seconds: float) -> bool:
+        """Return whether the handler has timed out, and its last `seconds` are more than half of its time."""
+        return self.expired and 2 * seconds > self.clock() - self.started
 
     def begin(self, in_thread: bool) -> None:
         """Start the clock. May be called from the handler's thread."""

@@ -294,7 +294,7 @@ class WorkerPool:
         """Return the outcome of a handler that raised `error`."""
         if isinstance(error, asyncio.CancelledError):
             if slot.expired:
-                error = self.timed_out(error)
+                error = self.timed_out(slot, error)
             elif slot.drained or self.goes_down():
                 slot.spoiled = True
                 return RELEASE  # unsettled: no acknowledgement, no failure, no attempt
@@ -309,9 +309,9 @@ class WorkerPool:
             return RELEASE  # a library turned our cancellation into its own error
         return self.policy.outcome(message, error)
 
-    def timed_out(self, cancellation: BaseException) -> TimeoutError:
+    def timed_out(self, slot: Slot, cancellation: BaseException) -> Exception:
         """Return the failure of an overdue handler. The traceback of `cancellation` shows where the handler hung."""
-        error = TimeoutError(f"the handler ran longer than {self.timeout} s and was cancelled")
+        error = slot.unanswered or TimeoutError(f"the handler ran longer than {self.timeout} s and was cancelled")
         error.__cause__ = cancellation
         return error
 
