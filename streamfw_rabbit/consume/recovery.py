@@ -375,6 +375,7 @@ class Recovery:
             if (case := self.noted.pop(id(delivery), None)) is not None:
                 self._leave(case)
                 self.notebook.remove(case.name)
+                self._waiting_lanes.discard(delivery.lane)
 
     def _leave(self, case: _Case) -> None:
         self._survived += case.ahead
