@@ -120,14 +120,17 @@ def _application(processes: Processes, token: str | None, local: bool) -> Starle
 
     async def live(request: Request) -> Response:
         reports = await processes.reports()
-        return answer(all(one.responds for one in reports.values()), reports)
+        return answer(request, all(one.responds for one in reports.values()), reports)
 
     async def ready(request: Request) -> Response:
         reports = await processes.reports()
-        return answer(bool(reports) and all(one.responds and one.health.ok for one in reports.values()), reports)
+        ok = bool(reports) and all(one.responds and one.health.ok for one in reports.values())
+        return answer(request, ok, reports)
 
-    def answer(ok: bool, reports: Mapping[str, Report]) -> Response:
-        found = [{"worker": worker or None, **_facts(one)} for worker, one in reports.items()]
+    def answer(request: Request, ok: bool, reports: Mapping[str, Report]) -> Response:
+        found = [
+            {"worker": worker or None, **_facts(one, may_see_messages(request))} for worker, one in reports.items()
+        ]
         return JSONResponse({"ok": ok, "processes": found}, 200 if ok else 503)
 
     async def metrics(request: Request) -> Response:
@@ -138,10 +141,13 @@ def _application(processes: Processes, token: str | None, local: bool) -> Starle
         given = request.headers.get("authorization", "").removeprefix("Bearer ")
         return token is not None and hmac.compare_digest(given.encode(), token.encode())
 
-    async def activity(request: Request) -> Response:
+    def may_see_messages(request: Request) -> bool:
         # A dashboard on another machine may use any name. Unlike every browser, it sends none of these headers.
         program = not local and not any(name in request.headers for name in ("user-agent", "accept", "accept-language"))
-        if not (is_address(host_of(request.headers.get("host", ""))) or program or has_token(request)):
+        return is_address(host_of(request.headers.get("host", ""))) or program or has_token(request)
+
+    async def activity(request: Request) -> Response:
+        if not may_see_messages(request):
             return JSONResponse({"error": "ask for localhost or an IP address, or send the token (http_token)"}, 403)
         reports = [msgspec.structs.replace(one, metrics=[]) for one in (await processes.reports()).values()]
         return Response(msgspec.json.encode(reports), media_type="application/json")
@@ -173,10 +179,11 @@ def _application(processes: Processes, token: str | None, local: bool) -> Starle
     )
 
 
-def _facts(report: Report) -> dict[str, Any]:
+def _facts(report: Report, with_reasons: bool) -> dict[str, Any]:
     """Return the health of a process. Details appear only for what is not healthy or paused, and states only for
-    subscribers that are neither idle nor working."""
+    subscribers that are neither idle nor working. Their reasons name keys and errors of messages."""
     health = report.health
+    states = health.notable_states(with_reasons)
     details = {
         kind: {name: one.detail for name, one in found.items() if one.detail}
         for kind, found in (
@@ -190,5 +197,5 @@ def _facts(report: Report) -> dict[str, Any]:
         "responds": report.responds,
         "ready": health.ok,
         "error": health.error,
-        **{kind: found for kind, found in {**details, "states": health.notable_states()}.items() if found},
+        **{kind: found for kind, found in {**details, "states": states}.items() if found},
     }

@@ -124,8 +124,8 @@ class HealthEndpoint:
         told = self._app.health()
         facts = msgspec.structs.asdict(told)
         del facts["states"]  # their reasons name keys and errors of messages, and this endpoint may be public
-        if states := told.notable_states():
-            facts["states"] = {name: {"state": one["state"]} for name, one in states.items()}
+        if states := told.notable_states(with_reasons=False):
+            facts["states"] = states
         body = msgspec.json.encode(facts if self._details else {"ok": told.ok})
         headers = [(b"content-type", b"application/json"), (b"cache-control", b"no-store")]
         await _answer(send, 200 if told.ok else 503, body, headers, empty=scope["method"] == "HEAD")

@@ -27,9 +27,11 @@ class AppHealth(msgspec.Struct, frozen=True):
     components: dict[str, Health] = {}
     states: dict[str, Diagnosis] = {}
 
-    def notable_states(self) -> dict[str, dict[str, str]]:
+    def notable_states(self, with_reasons: bool = True) -> dict[str, dict[str, str]]:
         """Return state and reason of the running subscribers that are neither idle nor working, for JSON."""
         notable = {name: one for name, one in self.states.items() if one.state not in ("idle", "working", "stopped")}
+        if not with_reasons:
+            return {name: {"state": one.state} for name, one in notable.items()}
         return {name: {"state": one.state, "reason": one.reason} for name, one in notable.items()}
 
 

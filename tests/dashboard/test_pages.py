@@ -133,7 +133,11 @@ async def test_the_port_tells_its_activity_under_a_foreign_name_only_for_the_tok
         async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", trust_env=False) as client:
             for host, status in (("localhost", 200), ("[::1]:1", 200), ("shop.example", 403), ("127.0.0.1.a", 403)):
                 assert (await client.get("/activity", headers={"host": host})).status_code == status
-            assert (await client.get("/health/live", headers={"host": "shop.example"})).status_code == 200
+            await app.pause("ship")
+            for path in ("/health/live", "/health/ready"):
+                for host in ("localhost", "shop.example"):
+                    (process,) = (await client.get(path, headers={"host": host})).raise_for_status().json()["processes"]
+                    assert ["reason" in one for one in process["states"].values()] == [host == "localhost"]
         connect = socket.create_connection
         monkeypatch.setattr(socket, "create_connection", lambda to, *more: connect(("127.0.0.1", port), *more))
         assert await Port(f"shop.example:{port}", TOKEN).reports()
