@@ -28,6 +28,7 @@ class Deadline:
         self._drain_timeout = drain_timeout
         self.loop: asyncio.AbstractEventLoop | None = None
         self._leftover: list[asyncio.Task[object]] = []
+        self._of_app: list[threading.Thread] = []  # the threads that outlive the event loop
         self._begun, self._timer = threading.Lock(), threading.Lock()
         self._returned, self._exiting = threading.Event(), threading.Event()
 
@@ -45,6 +46,7 @@ class Deadline:
 
     def returned(self) -> None:
         """Note that the event loop is closed. The program may go on, so there is no limit until it exits."""
+        self._of_app = _threads()
         with self._timer:
             faulthandler.cancel_dump_traceback_later()
             self._returned.set()
@@ -77,7 +79,7 @@ class Deadline:
             self._returned.wait(0.2)
         self._exiting.wait()
         time.sleep(max(0.0, due - time.monotonic()) + STALL)
-        if _threads():
+        if any(one.is_alive() for one in self._of_app):
             self._end_leftovers()
 
     def _end_leftovers(self) -> None:

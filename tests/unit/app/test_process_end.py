@@ -75,8 +75,9 @@ async def test_a_lifespan_that_never_closes(tmp_path: Path) -> None:
     assert "the lifespan, a component or a broker has not closed" in errors
 
 
-async def test_a_program_may_go_on_after_run(tmp_path: Path) -> None:
-    source = SERVICE.format("say('begun')", 0) + "time.sleep(1.5); say('went on')"
+@pytest.mark.parametrize("then", ["time.sleep(1.5); say('went on')", "threading.Timer(1.5, say, ['went on']).start()"])
+async def test_a_program_may_go_on_after_run(tmp_path: Path, then: str) -> None:
+    source = SERVICE.format("say('begun')", 0) + then
     async with program(tmp_path, source) as running:
         await running.until("begun")
         running.send(signal.SIGTERM)
