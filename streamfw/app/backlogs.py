@@ -21,6 +21,7 @@ logger = logging.getLogger("streamfw")
 EVERY: Final = 5.0  # least seconds between two measurements
 _SHARE: Final = 0.01  # of the time that measuring may take, because it counts every queue of a server
 _LONGEST: Final = 60.0  # seconds for one measurement
+_LONGEST_REST: Final = 600.0  # seconds; an outage makes a measurement slow too, and alerts need recent values
 _READ: Final = 90.0  # seconds after which nobody seems to read the metrics any more
 
 
@@ -68,9 +69,11 @@ class Backlogs:
                     queues = await Administration.of(self._connections[broker]).queues(subscriptions)
             except Exception as error:  # an old value would mislead, and health reports an outage
                 logger.debug("broker %r: the backlog cannot be measured: %r", broker, error)
-                queues, began = (), time.monotonic()
+                queues = ()
+                if not isinstance(error, TimeoutError):  # a count that takes too long has loaded the server
+                    began = time.monotonic()
             self._values[broker] = {(one.name, one.group): _gauges(one) for one in queues}
-            await asyncio.sleep(max(EVERY, (time.monotonic() - began) / _SHARE))
+            await asyncio.sleep(max(EVERY, min((time.monotonic() - began) / _SHARE, _LONGEST_REST)))
 
 
 def _measures_itself(one: BuiltSubscriber) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -40,3 +41,29 @@ async def test_the_backlog_is_measured_once_for_many_readings(tmp_path: Path, mo
     assert found["waiting"] in (28, 29, 30)
     assert found["delayed"] == 1
     assert found["oldest_seconds"]
+
+
+@pytest.mark.parametrize("error", [None, TimeoutError()])
+async def test_a_slow_measurement_rests_ten_minutes(error: Exception | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    now, rests = [0.0], []
+
+    async def slow(subscriptions: object) -> list[object]:
+        now[0] += 60
+        if error is not None:
+            raise error
+        return []
+
+    async def rest(seconds: float) -> None:
+        rests.append(seconds)
+        await asyncio.Event().wait()
+
+    @subscriber("orders")
+    async def ship(order: int) -> None: ...
+
+    monkeypatch.setattr("streamfw.app.backlogs.time", SimpleNamespace(monotonic=lambda: now[0]))
+    monkeypatch.setattr("streamfw.app.backlogs.asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": rest}))
+    async with App(ship, broker="memory://").running() as app:
+        monkeypatch.setattr(Administration.of(app.connection()), "queues", slow)
+        app.metrics()
+        await eventually(lambda: rests)
+    assert rests == [600]
