@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
@@ -22,7 +23,7 @@ from streamfw.outbox.outbox import queue_of
 from .brokers import BrokerWatcher, Queue
 from .drawing import drawing_of
 from .letters import browse, chosen_by, find, fingerprint, to_confirm
-from .problems import retries_of
+from .problems import problems_of, retries_of
 from .rates import Flow
 from .site import Site
 from .watching import reason_of
@@ -65,16 +66,17 @@ async def overview(site: Site, request: Request) -> Response:
     queues = [one for one in site.queues if not one.depth.dead_letters]
     wanted = request.query_params.get("q", "").strip()
     found = [one for one in queues if wanted.lower() in f"{one.key.name} {one.key.group}".lower()]
-    found.sort(key=lambda one: _urgency(one, site.late))
+    troubled = {one.queue for one in problems_of(site.brokers, site.processes, site.late, time.time())}
+    found.sort(key=lambda one: _urgency(one, site.late, one.key in troubled))
     rows = found if "all" in request.query_params else found[:_ROWS]
     return site.page(request, "overview", queues=queues, rows=rows, found=len(found), wanted=wanted, dead=_dead(site))
 
 
-def _urgency(queue: Queue, late: float) -> tuple[float, bool]:
+def _urgency(queue: Queue, late: float, has_problem: bool) -> tuple[float, bool]:
     """Healthy queues keep their places, so that rows do not jump under the pointer."""
     depth = queue.depth
     stopped = depth.paused or not depth.group or bool(depth.waiting and depth.consumers == 0)
-    return -(depth.oldest or 0.0) if (depth.oldest or 0.0) > late else 0.0, not stopped
+    return -(depth.oldest or 0.0) if (depth.oldest or 0.0) > late else 0.0, not (stopped or has_problem)
 
 
 def _dead(site: Site) -> list[Queue]:
