@@ -181,6 +181,8 @@ def _cause(queue: Queue, flows: Mapping[str, Flow]) -> str:
     for handler, flow in flows.items():
         if flow.longest > WINDOW:
             return _running(handler, flow)
+        if 0 < flow.gauge("workers") <= flow.gauge("busy"):  # with handlers too quick for the state `busy`
+            return f"All workers of {handler} are busy."
     depth = queue.depth
     if (depth.unread or 0.0) > UNREAD and not depth.consumers and not depth.in_work:
         return f"A consumer was last seen {age(depth.unread or 0.0)} ago."

@@ -28,14 +28,17 @@ from streamfw.outbox.outbox import Outbox
 from .kit import TOKEN, shop, text_of, visiting
 
 
-def problems_after(*readings):
+def problems_after(*readings, gauges=None):
     """The problems of a queue after readings that are 40 seconds apart."""
     service = service_of(MemoryBroker())
     broker = BrokerWatcher(service, service.places[0], 2.0)
     for number, facts in enumerate(readings):
         facts = {"name": "orders", "group": "shop", "broker": "", "dead_letters": False, **facts}
         broker._note(number * 40.0, [Depth(**facts)])
-    return [f"{one.title}. {one.reason}" for one in problems_of([broker], ProcessWatcher([], 2.0), 60.0, 0.0)]
+    processes = ProcessWatcher([], 2.0)
+    if gauges:
+        processes.rates.add(0.0, {"a": [report(1, 0, gauges=gauges)]})
+    return [f"{one.title}. {one.reason}" for one in problems_of([broker], processes, 60.0, 0.0)]
 
 
 @pytest.mark.parametrize(
@@ -58,15 +61,23 @@ def test_a_problem_has_its_reason(readings, title, reason):
     assert title in found and reason in found
 
 
+@pytest.mark.parametrize(("busy", "reason"), [(2, "All workers of ship are busy."), (1, "do not catch up.")])
+def test_a_backlog_of_quick_handlers_names_their_workers(busy, reason):
+    (found,) = problems_after({"waiting": 5, "oldest": 100, "in_work": busy}, gauges={"workers": 2, "busy": busy})
+    assert found.endswith(reason)
+
+
 def test_a_healthy_queue_is_no_problem():
     assert problems_after({"waiting": 10**6, "oldest": 59, "consumers": 1}, {"waiting": 0, "consumers": 0}) == []
     assert problems_after(*({"waiting": count, "consumers": 1} for count in (1, 9, 3))) == []
 
 
-def report(pid, acked, dead=0, durations=()):
+def report(pid, acked, dead=0, durations=(), gauges=None):
     counters = {"fetched": acked + dead, "acked": acked, "dead": dead}
     place = {"handler": "ship", "broker": "default", "name": "orders", "group": "shop"}
-    one = SubscriberActivity(**place, paused=False, counters=counters, gauges={}, longest=0.0, durations=durations)
+    one = SubscriberActivity(
+        **place, paused=False, counters=counters, gauges=gauges or {}, longest=0.0, durations=durations
+    )
     return Report(pid, True, AppHealth(True, {}), [], Activity((one,)))
 
 
