@@ -22,6 +22,7 @@ from streamfw.build.built import Built, BuiltSubscriber, subscriptions_at
 from streamfw.component import RunningApp
 from streamfw.config.settings import Settings
 from streamfw.errors import BrokerError, BrokerUnavailable, BuildError, ConfigError, NotRunning, Unsupported
+from streamfw.failures.tracebacks import summary_of
 from streamfw.lifespan import find_state
 from streamfw.publishing.replies import ReplyInbox
 from streamfw.runtime.components import RunningComponents
@@ -320,7 +321,8 @@ class AppRun:
         """End a subscriber, a component or an inbox because of an error."""
         if self.failure is None:
             self.failure = error
-            logger.error("a subscriber ended: %s", error_text(error), extra={"app": self._settings.name})
+            text = error_text(error) if isinstance(error, BrokerError) else summary_of(error)
+            logger.error("a subscriber ended: %s", text, extra={"app": self._settings.name})
             if not self._draining:
                 self._on_failure(error)
 

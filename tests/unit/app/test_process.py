@@ -283,6 +283,7 @@ async def test_a_handler_that_exits_ends_the_process_with_its_code(tmp_path: Pat
     App(ship, lifespan=publishing).run()
     """
     async with program(tmp_path, source) as running:
-        code, out, _ = await running.end()
+        code, out, errors = await running.end()
     assert code == 3
+    assert "a subscriber ended: SystemExit: 3" in errors
     assert out == "running\nlifespan ends\n", "and it has drained before"
