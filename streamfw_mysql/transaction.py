@@ -161,11 +161,11 @@ class HandlerTransaction(LongTransaction):
 
     async def _query(self, sql: str | bytes, unbuffered: bool = False) -> object:
         """Every statement of a cursor passes here. Ours are bytes."""
-        query = partial(type(self.connection).query, self.connection, sql, unbuffered)  # type: ignore[attr-defined]
+        query = partial(type(self.connection).query, self.connection)  # type: ignore[attr-defined]
         if not isinstance(sql, str):
-            return await query()
+            return await query(sql, unbuffered)
         with self.watch.statement(sql):
-            return await query()
+            return await query(self.watch.cleaned(sql), unbuffered)
 
     async def _probe(self, still_waits: Callable[[], bool]) -> None:
         """See `SilenceCheck`. The sessions of other users are not listed."""

@@ -310,6 +310,7 @@ class HandlerConnection:
 
     async def execute(self, sql: str, values: Values = ()) -> int:
         """Execute a statement, and return the number of rows that it has changed."""
+        sql = self._transaction.watch.cleaned(sql)
 
         def run(driver: sqlite3.Connection) -> int:
             cursor = driver.execute(sql, values)

@@ -160,7 +160,7 @@ class TransactionUse:
         inboxes = (one for one in using.middleware if isinstance(one, Inbox) and one.mode_of(using) == "transactional")
         marks = next((inbox.early_marks(using) for inbox in inboxes), None)
         after = SETTLED if d.transactional is True else ACK
-        inside = partial(in_transaction, begin=begin, after=after, marks=marks, lender=orm)
+        inside = partial(in_transaction, begin=begin, after=after, marks=marks, lender=orm, where=d.where)
         sharing = Sharing(d.commit.within, partial(inside, batch=True, shared=True)) if d.commit else None
         # With these, the next message may not begin at once, or its begin would count against this one's timeout.
         waits = d.batch or d.commit or d.ordered_by or d.limit or d.timeout or marks or orm

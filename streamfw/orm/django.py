@@ -98,6 +98,8 @@ class _AtomicLoan(Loan):
         return result
 
     def _watched(self, execute: Callable[..., object], sql: object, *rest: object) -> object:
+        if isinstance(sql, str):
+            sql = self.watch.cleaned(sql, scripts=self._connection.vendor == "postgresql")
         with self.watch.statement(sql if isinstance(sql, str) else ""):
             return execute(sql, *rest)
 

@@ -24,6 +24,8 @@ class LentConnection(Connection):
         """Like ``session.commit()`` in a handler."""
         if self.watch is None:
             super().commit()
+        else:
+            self.watch.cleaned("commit")
 
     def _commit_impl(self) -> None:
         if self.watch is None:
@@ -39,11 +41,14 @@ class LentConnection(Connection):
             return super()._execute_context(dialect, constructor, statement, *args, **more)
         if self.rolled_back:
             raise ended_within("session.begin_nested()")
+        sql, has_values = str(statement), any(args[0] or ()) or getattr(statement, "binds", None)
+        if not has_values and (kept := self.watch.cleaned(sql, scripts=dialect.name == "postgresql")) is not sql:
+            return self.exec_driver_sql(kept)
         if dialect.driver == "aiosqlite" and (task := asyncio.current_task()):
             before = task.cancelling()
             self.watch.is_abandoned = lambda: task.cancelling() > before
         try:
-            with self.watch.statement(str(statement)):
+            with self.watch.statement(sql):
                 return super()._execute_context(dialect, constructor, statement, *args, **more)
         finally:
             self.watch.is_abandoned = bool

@@ -1,24 +1,21 @@
-"""Undoes a failed call of a handler when middleware goes on in its transaction.
+"""Undoes a failed call of a handler when middleware calls it again in the same transaction.
 
-Middleware may call the handler again, or swallow its error. Then the failed call needs a savepoint, which would cost
-every message a round trip. So a subscriber begins without them. When its middleware first goes on after a failed call
-that has used the transaction, all is rolled back and the message is handled again, from then on with savepoints.
+That needs a savepoint, which would cost every message a round trip. So a subscriber begins without them. When its
+middleware first repeats a failed call that has used the transaction, all is rolled back and the message is handled
+again, from then on with savepoints.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
-from typing import Any, Final
+from typing import Any
 
-from streamfw.errors import BrokerError
 from streamfw.middleware import Call
 from streamfw.outcome import RELEASE, Ack, as_outcome
 from streamfw.store.transactions import UnitOfWork
+from streamfw.store.watch import StatementWatch
 
 __all__ = ["undoing_failed_calls"]
-
-_SAVEPOINT: Final = "savepoint streamfw_call"
 
 
 def undoing_failed_calls(handler: Call, with_middleware: Callable[[Call], Call]) -> Call:
@@ -29,11 +26,16 @@ def undoing_failed_calls(handler: Call, with_middleware: Callable[[Call], Call])
         unit = message.unit
         if unit is None or (watch := unit.watch) is None:
             return await handler(message)
-        if watch.half_done:
+        if watch.half_done and not watch.before_call:
             watch.skipped = True
             return RELEASE
-        if saved := saving:
-            await _execute(unit, _SAVEPOINT)
+        if watch.half_done and watch.has_savepoint(watch.before_call):  # middleware may have rolled back further
+            if unit.loan is not None:
+                await unit.loan.forget_call()
+            await _execute(unit, watch, f"rollback to savepoint {watch.before_call}")
+        if saving:
+            watch.before_call = f"streamfw_call_{watch.uses}"
+            await _execute(unit, watch, f"savepoint {watch.before_call}")
         before, failed = (watch.uses, len(watch.steps)), True
         try:
             result = await handler(message)
@@ -43,10 +45,7 @@ def undoing_failed_calls(handler: Call, with_middleware: Callable[[Call], Call])
             failed = False
             raise
         finally:
-            if failed and saved:
-                await _undo(unit)
-            elif failed:
-                watch.half_done = (watch.uses, len(watch.steps)) != before
+            watch.half_done = failed and (watch.uses, len(watch.steps)) != before
 
     whole = with_middleware(inside)
 
@@ -54,13 +53,13 @@ def undoing_failed_calls(handler: Call, with_middleware: Callable[[Call], Call])
         nonlocal saving
         if message.unit is None or (watch := message.unit.watch) is None:
             return await whole(message)
+        watch.half_done, watch.before_call = False, ""  # of the last message in a shared transaction
         try:
             result = await whole(message)
-        except Exception as error:
-            if not (watch.skipped or isinstance(error, Ack)):
+        except Exception:
+            if not watch.skipped:
                 raise
-            result = error
-        if watch.skipped or (watch.half_done and isinstance(as_outcome(result), Ack | None)):
+        if watch.skipped:
             saving = True
             return RELEASE
         return result
@@ -68,14 +67,6 @@ def undoing_failed_calls(handler: Call, with_middleware: Callable[[Call], Call])
     return outside
 
 
-async def _execute(unit: UnitOfWork, sql: str) -> None:
-    assert unit.watch is not None
+async def _execute(unit: UnitOfWork, watch: StatementWatch, sql: str) -> None:
     await unit.execute(sql, ())
-    unit.watch.note(sql)
-
-
-async def _undo(unit: UnitOfWork) -> None:
-    with suppress(BrokerError):  # the transaction has ended, so nothing of it can be committed
-        if unit.loan is not None:
-            await unit.loan.forget_call()
-        await _execute(unit, f"rollback to {_SAVEPOINT}")
+    watch.note(sql)

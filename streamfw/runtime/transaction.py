@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
+from functools import cache
 from typing import Any, TypeAlias
 
 from streamfw.broker import Source, UnitOfWork
@@ -25,6 +26,10 @@ logger = logging.getLogger("streamfw")
 Begin: TypeAlias = Callable[[Sequence[Any]], AbstractAsyncContextManager[UnitOfWork]]
 TOO_OFTEN = 3  # broken transactions of one message
 CONFLICTS = 100  # the same for conflicts with other transactions
+_OWN_COMMIT = (
+    "%s: its handler says begin or commit, which does nothing: its writes are committed with the end of its message. "
+    "Remove that, or use a savepoint"
+)
 
 
 def transactional(call: Call, source: Callable[[], Source], batch: bool) -> Call:
@@ -42,6 +47,7 @@ def in_transaction(
     lender: Lender | None = None,
     shared: bool = False,
     chains: bool = False,
+    where: str = "a subscriber",
 ) -> Call:
     """Return `call` inside the transaction that `begin` returns for some deliveries. An acknowledgement commits it, and
     has the outcome `after`. Any other outcome rolls it back. The steps of `after_commit` run when it has been left.
@@ -58,6 +64,10 @@ def in_transaction(
     """
 
     broken, conflicts = _Broken(TOO_OFTEN), _Broken(CONFLICTS)
+
+    @cache
+    def warn_once() -> None:
+        logger.warning(_OWN_COMMIT, where)
 
     async def call_in_transaction(message: Any) -> Any:
         if message.unit is not None:  # a shared transaction, which its worker ends
@@ -78,7 +88,7 @@ def in_transaction(
                     worker.begin(in_thread=False)
                 message.unit = unit
                 if unit.watch is not None:
-                    unit.watch.steps = steps.waiting
+                    unit.watch.steps, unit.watch.on_own_commit = steps.waiting, warn_once
                 token, steps_token = CURRENT_UNIT.set(unit), CURRENT_STEPS.set(steps)
                 try:
                     outcome = _one_outcome(await _result(call, message), batch)

@@ -1,7 +1,7 @@
 """What the owner of a transaction sees of the statements that a handler runs in it.
 
 Each driver and ORM reports them here. Whether a transaction is open, or may commit, is left to the database. Only
-savepoints are recognised by their text, because no driver tells of them.
+savepoints and harmless commits are recognised by their text, because no driver tells of them.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from contextlib import contextmanager, suppress
 from typing import Final, TypeAlias
 
 from streamfw.errors import BrokerError, BrokerRefused
+
+from .own_commits import without_commits
 
 __all__ = ["LOCK_WAIT", "SilenceCheck", "StatementWatch", "Step", "ended_within"]
 
@@ -38,11 +40,14 @@ class StatementWatch:
     - `uses`, `running`: how many statements and publishes have begun, and how many statements are under way.
     - `waited`: something was undone after `LOCK_WAIT`, so a handler may have caught the error of a lock.
     - `cancelled`: a statement was cancelled. `is_abandoned`: one that still runs in a thread was.
-    - `half_done`, `skipped`: see `streamfw.runtime.repeats`.
+    - `on_own_commit`: set by the runtime; see `cleaned`.
+    - `half_done`, `skipped`, `before_call`: see `streamfw.runtime.repeats`.
     """
 
     uses = running = 0
     waited = cancelled = half_done = skipped = False
+    before_call = ""
+    on_own_commit: Callable[[], None] | None = None
 
     def __init__(self, is_open: Callable[[], bool] = lambda: True) -> None:
         self.is_open = is_open
@@ -55,6 +60,17 @@ class StatementWatch:
         self.uses += 1
         if not self.is_open():
             raise ended_within()
+
+    def cleaned(self, sql: str, scripts: bool = False) -> str:
+        """Return the handler's SQL without its own begin and commit; see `without_commits`."""
+        if self.on_own_commit is None or (kept := without_commits(sql, scripts)) is sql:
+            return sql
+        self.on_own_commit()
+        return kept
+
+    def has_savepoint(self, name: str) -> bool:
+        """Return whether it was neither released nor undone by an earlier one."""
+        return any(known == name for known, _, _ in self._savepoints)
 
     @contextmanager
     def statement(self, sql: str = "") -> Generator[None, None, None]:

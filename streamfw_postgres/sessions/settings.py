@@ -105,6 +105,7 @@ class Session(asyncpg.Connection):
         if self.watch is None or args:
             self.answered = await super().execute(query, *args, timeout=timeout)
             return self.answered
+        query = self.watch.cleaned(query, scripts=True)
         try:
             with self.watch.statement(query):
                 self.answered = await super().execute(query, timeout=timeout)

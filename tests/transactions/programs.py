@@ -2,9 +2,9 @@
 
 A program is a list of steps. Writes, events and `after_commit` steps have numbers that no other program has.
 
-The model keeps the numbers of a savepoint unless that is rolled back. A program that raises keeps nothing. After an
-*abuse*, such as a commit of its own, databases and ORMs differ in whether the handler can go on. Then the model allows
-two ends: done with all that it has kept, or a dead letter with nothing.
+The model keeps the numbers of a savepoint unless that is rolled back. A program that raises keeps nothing, and
+``COMMIT`` does nothing. After an *abuse*, such as a caught error, databases and ORMs differ in whether the handler can
+go on. Then the model allows two ends: done with all that it has kept, or a dead letter with nothing.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from typing import NamedTuple
 from streamfw import DeadLetter, Drop
 
 EFFECTS = ("write", "publish", "after_commit")
-ABUSES = ("commit", "rollback", "sql commit", "sql rollback", "catch", "caught timeout")
+ABUSES = ("commit", "rollback", "sql rollback", "catch", "caught timeout")
 
 
 class Undo(Exception):
@@ -41,6 +41,8 @@ def generated(seed, number, can_time_out):
             draw = rng.random()
             if draw < 0.25 and depth < 2:
                 made.append(("savepoint", steps(depth + 1), rng.choice(["release", "roll back", "failing flush"])))
+            elif draw < 0.28:
+                made.append(("sql commit",))
             elif draw < 0.45 and abuses:
                 made.append((rng.choice(abuses),))
             else:

@@ -14,9 +14,9 @@ from sqlalchemy import create_engine, event
 from sqlalchemy.orm import Session
 
 from streamfw import App, Drop, SharedCommit
-from streamfw.errors import BrokerRefused
 from streamfw.inbox import Inbox
 from streamfw.integrations.sync import SyncApp
+from streamfw.store.own_commits import without_commits
 from tests.helpers import eventually
 from tests.services.django import alias_of
 from tests.services.proxy import Proxy
@@ -37,13 +37,13 @@ async def handled(site, kind, work, numbers, broker=None, **options):
     ("site", "kind", "middleware"),
     [
         *(("sqlite", kind, "repeats") for kind in KINDS),
-        ("sqlite", "async session", "swallows"),
+        ("sqlite", "raw", "swallows"),
         *(("postgres", kind, "repeats") for kind in ("raw", "async session", "django")),
         ("mysql", "raw", "repeats"),
     ],
     indirect=["site"],
 )
-async def test_a_failed_call_leaves_nothing_when_middleware_goes_on(site, kind, middleware):
+async def test_a_failed_call_is_undone_when_middleware_repeats_it(site, kind, middleware):
     calls, committed = [], []
 
     async def going_on(message, call_next):
@@ -62,20 +62,61 @@ async def test_a_failed_call_leaves_nothing_when_middleware_goes_on(site, kind, 
             await access.flush()
 
     await handled(site, kind, work, [1, 2], attempts=1, middleware=[Inbox(), going_on])
-    expected = [12, 22] if middleware == "repeats" else []
+    expected = [12, 22] if middleware == "repeats" else [11, 21]
     assert (site.sales(), site.waiting("sold"), sorted(committed)) == (expected,) * 3
     assert not site.waiting("orders.dead")
 
 
 @on("postgres")
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
-async def test_a_script_that_commits_loses_no_message(site, form):
-    async def work(n, access):
-        await access.execute("begin; insert into sale values (1); commit; insert into sale values (2)")
+async def test_a_script_that_commits_joins_the_transaction(site, form, caplog):
+    failures = [ValueError()]
 
-    on_error = {BrokerRefused: lambda error: Drop()}
-    await handled(site, "raw", work, [1], {"form": form}, attempts=None, on_error=on_error)
-    assert not site.sales()
+    async def work(n, access):
+        await access.execute(f"BEGIN; insert into sale values ({n} + length(';commit;')); COMMIT;")
+        await access.write(n)
+        if failures:
+            raise failures.pop()
+
+    await handled(site, "raw", work, [1, 2], {"form": form}, attempts=2)
+    assert (site.sales(), site.waiting("orders.dead")) == ([1, 2, 9, 10], [])
+    assert caplog.text.count("says begin or commit") == 1
+
+
+@on("sqlite", "postgres", "mysql")
+async def test_the_database_refuses_a_commit_in_another_spelling(site):
+    async def work(n, access):
+        await access.write(n)
+        await access.execute("commit /* now */")
+
+    await handled(site, "raw", work, [1], attempts=2)
+    assert (site.sales(), site.waiting("orders.dead")) == ([], [1])
+
+
+@on("mysql")
+async def test_a_handler_on_mysql_has_variables_and_temporary_tables(site):
+    async def work(n, access):
+        await access.execute(f"set @number = {n}")
+        await access.execute("create temporary table note select @number as id")
+        await access.execute("insert into sale select id from note")
+        await access.execute("drop temporary table note")
+
+    await handled(site, "raw", work, [1, 2], attempts=1)
+    assert site.sales() == [1, 2]
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "do $body$ begin null; end; $body$",
+        "select 1 -- ; commit",
+        "select E'\\'; commit; '",
+        'select 1 as "; commit; "',
+        "create function f() returns int begin atomic select 1; end",
+    ],
+)
+def test_what_only_looks_like_a_commit_stays(sql):
+    assert without_commits(sql, scripts=True) is sql
 
 
 @on("postgres")

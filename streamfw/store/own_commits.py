@@ -1,0 +1,31 @@
+"""Leaves a handler's own ``BEGIN`` and ``COMMIT`` out of its SQL, so that its work joins the message's transaction.
+
+In doubt the text stays as it is, and the database refuses the commit.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+__all__ = ["without_commits"]
+
+_OWN: Final = re.compile(
+    r"\s*(begin(\s+(immediate|exclusive|deferred))?|start(?=\s)|commit|end)(\s+(work|transaction))?"
+    r"(\s+and(\s+no)?\s+chain)?[\s;]*",
+    re.IGNORECASE,
+)
+# One statement of Postgres, with its strings, quoted names, comments and bodies of functions.
+_STATEMENT: Final = re.compile(r"""(?:'[^']*'|"[^"]*"|--[^\n]*|/\*.*?\*/|(\$\w*\$).*?\1|[^;])++""", re.DOTALL)
+
+
+def without_commits(sql: str, scripts: bool) -> str:
+    """Return `sql` itself if nothing is left out. `scripts`: it may have several statements of Postgres."""
+    if _OWN.fullmatch(sql):
+        return "select 1"
+    # A backslash may or may not escape a quote, and BEGIN ATOMIC has an END of its own.
+    if not scripts or ";" not in sql or "\\" in sql or "atomic" in sql.lower():
+        return sql
+    statements = [found[0] for found in _STATEMENT.finditer(sql) if found[0].strip()]
+    kept = [one for one in statements if not _OWN.fullmatch(one)]
+    return sql if len(kept) == len(statements) else ";".join(kept) or "select 1"
