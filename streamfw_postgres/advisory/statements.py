@@ -66,6 +66,8 @@ from {schema}.message m where m.id = any($1::bigint[]) and m.run_at is null"""
 class AdvisoryStatements(Statements):
     """Those of the lease form, without its tokens."""
 
+    leased = False
+
     def __init__(self, schema: str, history: History | None) -> None:
         super().__init__(schema, history)
         self.lock_rows, self.lock_keys, self.read = (placed(sql, schema) for sql in (_LOCK_ROWS, _LOCK_KEYS, _READ))

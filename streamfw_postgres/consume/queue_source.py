@@ -68,6 +68,7 @@ class QueueSource(TableSource[PostgresDelivery]):
         self._connection, name, settings = connection, subscription.name, connection.settings
         self._history = history = history_of(subscription)
         plain = connection.statements
+        self.schema, self.history = settings.schema, history
         self.statements = self._sql = sql = sql or (plain if history is None else Statements(settings.schema, history))
         self._settles = SharedConnection(f"settling for {name!r}", connection.sessions, patience=LOCK_TIMEOUT)
         self._claims = connection.shared(f"claiming from {name!r}")

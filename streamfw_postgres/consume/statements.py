@@ -234,6 +234,8 @@ select unnest($1)"""
 class Statements:
     """All statements, for one schema. With a `history`, those that end messages remember them."""
 
+    leased = True  # a claim writes its token and its attempt into the row
+
     def __init__(self, schema: str = DEFAULT_SCHEMA, history: History | None = None) -> None:
         def made(text: str, **more: str) -> str:
             for name, value in more.items():
@@ -243,7 +245,6 @@ class Statements:
         def fence(first: int) -> str:
             return _FENCE.replace("{n}", str(first)).replace("{m}", str(first + 1))
 
-        self.schema, self.history = schema, history
         self.claim = made(_CLAIM, free=_FREE, leased=_LEASE, columns=_COLUMNS)
         self.claim_ordered = made(keyed.CLAIM, leased=_LEASE, columns=_COLUMNS, m="10", n="11", k="13")
         self.put_back = made(keyed.PUT_BACK, ours=keyed.OF_MEMBER, more="")

@@ -41,7 +41,13 @@ _begun: dict[int, Pooled] = {}  # by the id of a delivery object, until the next
 
 @lru_cache(maxsize=1024)
 def handler_ack(
-    schema: str, history: History | None, fenced: bool, single: bool, guarded: bool, by_place: bool = False
+    schema: str,
+    history: History | None,
+    fenced: bool,
+    single: bool,
+    guarded: bool,
+    by_place: bool = False,
+    leased: bool = True,
 ) -> str:
     """Return `Statements.ack` for a handler's session. It runs under the user's ``search_path``, so its operators are
     qualified, and it restores ``enable_seqscan``.
@@ -50,9 +56,11 @@ def handler_ack(
     - `single`: it takes one id and token, which saves the server a fifth of a transaction's work.
     - `guarded`: it fails unless it removes every row, so the rest of its script does not run.
     - `by_place`: it reads no index, but the places that `_finding` has noted.
+    - `leased`: see `Statements.leased`.
     """
     ids, tokens = ("$1::bigint", "$2::bigint") if single else ("any($1::bigint[])", "any($2::bigint[])")
-    conditions = ["pg_catalog.set_config('enable_seqscan', null, true) is not null", f"token {_IS} {tokens}"]
+    token, attempt = ("token", "g.attempt") if leased else ("0", "g.attempt operator(pg_catalog.+) 1")
+    conditions = ["pg_catalog.set_config('enable_seqscan', null, true) is not null", f"{token} {_IS} {tokens}"]
     if by_place:
         conditions += [f"ctid {_IS} any(pg_catalog.current_setting('{_PLACES}')::tid[])", f"(id {_IS} {ids}) is true"]
     else:
@@ -61,10 +69,11 @@ def handler_ack(
         conditions.append(f"exists (select from {{schema}}.member o where o.consumer {_IS} $3 and o.token {_IS} $4)")
     delete = f"delete from {{schema}}.message where {' and '.join(conditions)}"
     if not guarded:
-        return placed(removing(delete, history), schema)
+        return placed(removing(delete, history, attempt), schema)
     count = "1" if single else "pg_catalog.cardinality($1::bigint[])"
     check = f"select (case when pg_catalog.count(*) {_IS} {count} then '0' else '{_LOST}' end)::int from gone"
-    return placed(f"with gone as ({delete} returning {'*' if history else 'id'}){kept(history, DONE)} {check}", schema)
+    gone = f"gone as ({delete} returning {'*' if history else 'id'})"
+    return placed(f"with {gone}{kept(history, DONE, attempt)} {check}", schema)
 
 
 def _finding(schema: str, ids: list[int]) -> list[Statement]:
@@ -114,10 +123,12 @@ class HandlerTransaction(PooledTransaction):
         return self._removal(self._ids, self._tokens, guarded, by_place)
 
     def _removal(self, ids: list[int], tokens: list[int], guarded: bool, by_place: bool = False) -> list[Statement]:
-        sql, member = self._source.statements, self._source.transaction_fence()
+        source, member = self._source, self._source.transaction_fence()
         single = len(ids) == 1
         rows = (*ids, *tokens) if single else (ids, tokens)
-        ack = handler_ack(sql.schema, sql.history, bool(member), single, guarded, by_place)
+        ack = handler_ack(
+            source.schema, source.history, bool(member), single, guarded, by_place, source.statements.leased
+        )
         # A plan from a time when the table was empty would scan all of it.
         return ["set local enable_seqscan = off", (ack, (*rows, *member))]
 
@@ -138,7 +149,7 @@ class HandlerTransaction(PooledTransaction):
         if self.terms.shared:
             return await self._open_with(script)
         if script[0] == "begin isolation level serializable":
-            finding = _finding(self._source.statements.schema, [d.id for d in self._deliveries])
+            finding = _finding(self._source.schema, [d.id for d in self._deliveries])
             if await self._removed(finding + script, by_place=True):
                 return
             await self.link.execute("rollback")  # a renewal may have moved a row

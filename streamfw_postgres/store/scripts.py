@@ -42,8 +42,8 @@ def run_script(
 ) -> Awaitable[str]:
     """Run `script`, and return the status of its last statement. `prepared`: the statements that this session has
     prepared. None if it may be shared with other clients."""
-    parts = []
-    for one in script:
+    parts: list[str] = []
+    for place, one in enumerate(script):
         if isinstance(one, str):
             parts.append(one)
         elif prepared is None:
@@ -51,17 +51,18 @@ def run_script(
         elif one[0] in prepared:
             parts.append(f"execute {_name(one[0])}({','.join(map(literal, one[1]))})")
         else:
-            return _prepare_first(connection, one[0], script, prepared)
+            return _prepare_first(connection, parts, one[0], script[place:], prepared)
     return connection.execute(";".join(parts))
 
 
 async def _prepare_first(
-    connection: asyncpg.Connection, sql: str, script: Sequence[Statement], prepared: set[str]
+    connection: asyncpg.Connection, before: list[str], sql: str, script: Sequence[Statement], prepared: set[str]
 ) -> str:
+    """`before` runs first, because it may set the role that has the rights for `sql`."""
     # The planner would plan every execution again if it could see how short the arrays are.
     hidden = _ARRAY.sub(r"(select \g<0>)\1", sql)
     try:
-        await connection.execute(f"prepare {_name(sql)} as {hidden}")
+        await connection.execute(";".join([*before, f"prepare {_name(sql)} as {hidden}"]))
     except BaseException as error:
         if not isinstance(error, Exception):  # cancelled, so it may be prepared or not
             connection.terminate()

@@ -252,8 +252,8 @@ async def test_plans_over_a_million_rows(filled: asyncpg.Connection[Any]) -> Non
     unique = {"cancel": CANCEL_SQL, "reschedule": RESCHEDULE_SQL, "sweep_unique": SWEEP_SQL}
     sql |= {name: placed(text, "streamfw") for name, text in unique.items()}
     sql["poll"] = placed(_POLL, "streamfw")
-    sql["transaction_ack"] = handler_ack(statements.schema, None, fenced=False, single=True, guarded=False)
-    sql["transaction_ack_ordered"] = handler_ack(statements.schema, None, fenced=True, single=False, guarded=False)
+    sql["transaction_ack"] = handler_ack("streamfw", None, fenced=False, single=True, guarded=False)
+    sql["transaction_ack_ordered"] = handler_ack("streamfw", None, fenced=True, single=False, guarded=False)
     assert set(sql) == set(STATEMENTS), "every statement of the package is explained here"
     await filled.execute(
         "insert into streamfw.claim_journal select 1, t, '5', array(select generate_series(100 * t, 100 * t + 200)) "
