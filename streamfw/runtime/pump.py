@@ -72,6 +72,7 @@ class Pump(Control):
         self._gives_back = caps.release and (caps.release_keys or not plan.subscription.ordered_by)
         self._released_lanes: set[Hashable] = set()  # since the last fetch began
         self._releasing_lanes = False
+        self._starved = False  # retries wait, and workers were idle until the current fetch returned
         self._ticker: asyncio.TimerHandle | None = None
         self._soon: asyncio.TimerHandle | None = None
         self.lanes = Lanes(self._again, plan.clock)
@@ -152,7 +153,8 @@ class Pump(Control):
         waiting = len(worker_pool.ready) + len(worker_pool.shelf or ()) + self.lanes.parked
         taken = self.counters.fetched - waiting
         if self.prefetch.due(taken, now):
-            self.prefetch.adapt(taken - worker_pool.at_work, now, worker_pool.has_idle and not worker_pool.ready)
+            idle = self._starved or (worker_pool.has_idle and not worker_pool.ready)
+            self.prefetch.adapt(taken - worker_pool.at_work, now, idle)
 
     def _make_room(self) -> None:
         if self._free.waiter is not None and self._room():
@@ -293,6 +295,8 @@ class Pump(Control):
             self.in_flight += count
             counters.fetched += count
             if self.retries.by_id:
+                # A claim that passes over many waiting keys is slow. Smaller ones would be just as slow.
+                self._starved = worker_pool.has_idle and not worker_pool.ready
                 self.retries.forget([one for one in batch if not self.pause_left(one)])
             if self._released_lanes:  # these could overtake the released messages of their keys
                 self._give_back([one for one in batch if one.lane in self._released_lanes])
@@ -308,6 +312,7 @@ class Pump(Control):
             sizes = [len(d.body) if type(d.body) is bytes else getattr(d.body, "nbytes", 1) for d in some]
             prefetch.saw(len(some), sum(sizes))
             self._adapt()
+            self._starved = False
 
     def _room(self) -> int:
         """Return how many messages to fetch now. 0: wait for more room."""

@@ -807,3 +807,14 @@ async def test_counters() -> None:
     rig = await run_all(handle, prepared(4), policy=quick(3))
     counters = rig.pump.counters
     assert (counters.fetched, counters.settled, counters.acked, counters.retried) == (5, 5, 4, 1)
+
+
+async def test_slow_fetches_behind_waiting_keys_do_not_shrink() -> None:
+    async def fail(order: Order) -> None:
+        raise Retry(after=1e6)
+
+    source = FakeSource(prepared(1000, key=str))
+    # Each fetch takes a second, and handlers take no time.
+    async with pumping(fail, source, ordered=True, clock=lambda: float(len(source.limits))) as rig:
+        await eventually(lambda: rig.pump.counters.retried == 1000)
+    assert len(source.limits) < 30
