@@ -165,6 +165,13 @@ Where a message that kills its process comes for ever, it makes no other message
 ## Exceptions
 
 {exceptions}
+Two servers also limit how long pauses and counts last:
+
+- A RabbitMQ quorum queue counts each restart as a delivery. With an order, a key that waits through more than
+  `delivery_limit=` restarts (20) becomes [dead letters](rabbitmq.md#restarts-and-crashes), with the messages behind it.
+- Kafka has [room](kafka.md#stored-attempts) for some hundred scattered retries per partition. After a restart, the
+  others come at once, as attempt 1.
+
 ## Features
 
 This table shows each feature on each broker, for a plain name and the default options. A source object or an option
