@@ -11,8 +11,9 @@ a few crashes, all of them would become dead letters. These rules prevent that:
 - A row beyond its attempts becomes a dead letter without its handler only if it was alone when the process died
   (`recovered` from ALONE on). Otherwise it gets one more delivery, alone. So no row is lost for another's crash, but a
   crash can cost one delivery beyond `attempts`.
-- If a suspect survives for `PATIENCE`, or waits for a reply, that is stored (`recovered` from SURVIVED on), and other
-  handlers run again. If the process dies then, the suspect was not alone, and next time it stays alone to its end.
+- If a suspect survives for `PATIENCE`, or waits for a reply or for the limit of its key, that is stored (`recovered`
+  from SURVIVED on), and other handlers run again. If the process dies then, the suspect was not alone, and next time it
+  stays alone to its end.
 - Reply inboxes are never stopped, because a suspect may wait for a reply.
 """
 
@@ -226,6 +227,8 @@ class Isolation(Generic[Row]):
             return False
         rows = [self._out.rows[row_id] for row_id in self.current.row_ids if row_id in self._out.rows]
         if not all(map(self._subscription.pump.pause_left, rows)):
+            if self.current.recovered < SURVIVED and not self._has_company(set()):  # they wait for the limit of a key
+                self.current.needs_others.set()
             return False
         self.current.end()
         return True
