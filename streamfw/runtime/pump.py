@@ -324,7 +324,7 @@ class Pump(Control):
             # Messages behind a busy key make room for others, so that idle workers get other keys.
             held += self.lanes.behind
             room = 0 if held >= self.plan.held else self._room_beside(held)
-        if not room and self.on_crowded is not None and self.is_crowded:
+        if not room and self.lanes.held and self.on_crowded is not None and self.is_crowded:
             self.on_crowded()
         elif held >= self.plan.held:
             self._warn_held(held)
