@@ -125,12 +125,6 @@ EXCEPTIONS: Final = (
         where="RabbitMQ without declarations, with `retry=False`, or on a temporary queue",
     ),
     Exemption(
-        ("last error",),
-        lambda it: it.broker == "amqp" and it.can.retry and not it.ordered,
-        "reading the retry queues would change their pauses, so the error is only in the process's log",
-        where="RabbitMQ's queues without an order",
-    ),
-    Exemption(
         ("crash counts", "killer ends"),
         lambda it: it.can.attempts == "process",
         "nothing records a delivery, so a crash is not counted, and a message that kills its process comes for ever",
