@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
-from streamfw.administration import Administration, QueueStatus
+from streamfw.administration import Administration, QueueStatus, Retrying
 from streamfw.broker import Connection
 from streamfw.brokerkit.cancellation import ended
 from streamfw.build.built import BuiltSubscriber
@@ -22,11 +22,12 @@ EVERY: Final = 5.0  # least seconds between two measurements
 _SHARE: Final = 0.01  # of the time that measuring may take, because it counts every queue of a server
 _LONGEST: Final = 60.0  # seconds for one measurement
 _LONGEST_REST: Final = 600.0  # seconds; an outage makes a measurement slow too, and alerts need recent values
+_RETRIES: Final = 20  # that are read for each subscriber
 _READ: Final = 90.0  # seconds after which nobody seems to read the metrics any more
 
 
 class Backlogs:
-    """Asks each broker for its queues. Sources that know their backlog or their lag are left out."""
+    """Asks each broker for its queues and their retries. Sources that know their backlog or lag are not counted."""
 
     def __init__(self, subscribers: Sequence[BuiltSubscriber], connections: Mapping[str, Connection]) -> None:
         self._subscribers, self._connections = subscribers, connections
@@ -54,26 +55,35 @@ class Backlogs:
 
     def _start(self) -> None:
         for name in () if self._closed else self._connections:
-            if (name not in self._tasks or self._tasks[name].done()) and self._unmeasured(name):
+            if (name not in self._tasks or self._tasks[name].done()) and self._live(name):
                 self._tasks[name] = self._loop.create_task(self._measuring(name), name="streamfw backlog")
 
-    def _unmeasured(self, broker: str) -> list[BuiltSubscriber]:
-        live = [one for one in self._subscribers if one.broker == broker and one.pump and one.pump.state == "live"]
-        return [one for one in live if not _measures_itself(one)]
+    def _live(self, broker: str) -> list[BuiltSubscriber]:
+        return [one for one in self._subscribers if one.broker == broker and one.pump and one.pump.state == "live"]
 
     async def _measuring(self, broker: str) -> None:
         while time.monotonic() - self._read_at < _READ:
-            began, subscriptions = time.monotonic(), [one.subscription for one in self._unmeasured(broker)]
+            began = time.monotonic()
             try:
                 async with asyncio.timeout(_LONGEST):
-                    queues = await Administration.of(self._connections[broker]).queues(subscriptions)
+                    await self._measure(broker)
             except Exception as error:  # an old value would mislead, and health reports an outage
                 logger.debug("broker %r: the backlog cannot be measured: %r", broker, error)
-                queues = ()
+                self._values[broker] = {}
                 if not isinstance(error, TimeoutError):  # a count that takes too long has loaded the server
                     began = time.monotonic()
-            self._values[broker] = {(one.name, one.group): _gauges(one) for one in queues}
             await asyncio.sleep(max(EVERY, min((time.monotonic() - began) / _SHARE, _LONGEST_REST)))
+
+    async def _measure(self, broker: str) -> None:
+        connection, live = self._connections[broker], self._live(broker)
+        if subscriptions := [one.subscription for one in live if not _measures_itself(one)]:
+            queues = await Administration.of(connection).queues(subscriptions)
+            self._values[broker] = {(one.name, one.group): _gauges(one) for one in queues}
+        if not isinstance(connection, Retrying):
+            return
+        # A broker that moves dead letters keeps the retries too. Other sources tell their pump of stored pauses.
+        for one in [one for one in live if one.capabilities.dead_letter]:
+            one.pump.retries.take_over(await connection.retries(one.subscription, _RETRIES))
 
 
 def _measures_itself(one: BuiltSubscriber) -> bool:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from streamfw.administration import RetryingMessage
 from streamfw.broker import Delivery
 from streamfw.errors import BrokerError
 from streamfw.observe.diagnosis import Diagnosis, State, WaitingRetry, of_retries
@@ -26,11 +27,12 @@ STALLED = 5.0  # seconds without a fetch until messages that wait for a limit co
 
 
 class KnownRetries:
-    """The latest retries that one pump has asked for, wherever they wait, until they are due or fetched again."""
+    """The latest retries that one pump knows, wherever they wait, until they are due or fetched again."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self.by_id: dict[str, WaitingRetry] = {}  # their `due` is by `clock`
+        self._listed: set[str] = set()  # by the broker, the last time
 
     def add(self, delivery: Delivery, attempt: int, seconds: float, holds_key: bool) -> None:
         """Note that a delivery gets `attempt` in `seconds`."""
@@ -45,6 +47,18 @@ class KnownRetries:
         )
         if len(self.by_id) > MOST_RETRIES:
             del self.by_id[next(iter(self.by_id))]
+
+    def take_over(self, stored: Sequence[RetryingMessage]) -> None:
+        """Add the retries that the broker lists, such as those of an earlier process. Forget those that it lists no
+        more, because another process may have taken them early."""
+        listed, self._listed = self._listed, {one.message_id for one in stored}
+        for message_id in listed - self._listed:
+            self.by_id.pop(message_id, None)
+        for one in stored:
+            known = self.by_id.get(one.message_id)
+            if known is None or known.attempt < one.attempt:
+                due = self._clock() + one.due - time.time()
+                self.by_id[one.message_id] = msgspec.structs.replace(WaitingRetry.of(one), due=due)
 
     def forget(self, fetched: Sequence[Delivery]) -> None:
         """Forget the retries that are due, and those of deliveries that have come back, perhaps early."""

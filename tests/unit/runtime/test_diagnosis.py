@@ -109,3 +109,25 @@ def test_the_facts_of_a_broker_give_the_same_states():
     assert [state(), state(waiting=1), state([retry], waiting=1)] == ["idle", "working", "held"]
     assert [state(paused=True), state(waiting=1, consumers=0)] == ["paused", "stopped"]
     assert gravest([Diagnosis("idle", ""), Diagnosis("held", ""), Diagnosis("busy", "")]).state == "held"
+
+
+async def test_the_state_follows_the_retries_in_the_broker(tmp_path, monkeypatch):
+    monkeypatch.setattr("streamfw.app.backlogs.EVERY", 0.01)
+    monkeypatch.setattr("streamfw.app.backlogs._LONGEST_REST", 0.01)
+
+    @subscriber("jobs", ordered_by="key", backoff=NEVER)
+    async def fails(number: int):
+        raise KeyError("tea")
+
+    def state(app):
+        return [one.labels["state"] for one in app.metrics() if one.name == "streamfw_subscriber_state"]
+
+    url = f"sqlite:///{tmp_path}/shop.db"
+    async with App(fails, broker=url).running() as app:
+        await app.publish("jobs", 1, key="k")
+        await eventually(lambda: state(app) == ["held"])
+    async with App(fails, broker=url).running() as app:
+        await eventually(lambda: state(app) == ["held"])
+        assert "KeyError: 'tea'" in reason(app, "held")
+        await app.connection().withdraw("jobs", "default")
+        await eventually(lambda: state(app) == ["idle"])
