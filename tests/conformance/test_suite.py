@@ -105,7 +105,7 @@ def close_acknowledges_what_is_out(patch: pytest.MonkeyPatch) -> None:
 def close_counts_an_attempt(patch: pytest.MonkeyPatch) -> None:
     async def counting(self: MemorySource) -> None:
         for delivery in self._out.values():
-            delivery.stored.attempt += 1
+            delivery.attempt += 1
         await close(self)
 
     patch.setattr(MemorySource, "close", counting)

@@ -36,7 +36,7 @@ def test_the_command_serves_until_ctrl_c(tmp_path):
 
 def test_the_demo_has_live_traffic():
     with started("examples.webhooks", "--dashboard") as read:
-        eventually_blocking(lambda: re.search(r"webhook .* running .* ≤", read("subscribers")))
+        eventually_blocking(lambda: re.search(r"webhook .* (idle|working|busy) .* ≤", read("subscribers")))
 
 
 @pytest.mark.parametrize(
