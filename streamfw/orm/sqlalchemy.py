@@ -151,14 +151,6 @@ def _numbers(version: str) -> list[int]:
     return [int(part) for part in version.split(".") if part.isdigit()]
 
 
-def _begin_at_once(session: Session, nested: bool = False) -> SessionTransaction:
-    """SQLAlchemy would send ``SAVEPOINT`` only with its own next statement."""
-    transaction = type(session).begin(session, nested=nested)
-    if nested:
-        session.connection()
-    return transaction
-
-
 class _SessionLoan(Loan):
     """Uses the blocking API throughout. For an async engine, that runs in a greenlet, as in SQLAlchemy itself."""
 
@@ -170,6 +162,8 @@ class _SessionLoan(Loan):
         self._session: Session | None = None  # while its handler runs
         self._failed: Session | None = None
         self._read_later = False
+        self._joined: set[SessionTransaction] = set()  # those of the last call that have publishes or steps
+        self._begun_early: SessionTransaction | None = None  # by `join`, and not yet by the handler
 
     def open(self, engine: Engine | AsyncEngine) -> None:
         self._connection = connection = LentConnection(engine if isinstance(engine, Engine) else engine.sync_engine)
@@ -200,9 +194,9 @@ class _SessionLoan(Loan):
         session = self._maker(bind=self._bind, binds=None, join_transaction_mode="rollback_only")
         plain = cast(Session, getattr(session, "sync_session", session))
         vars(plain)["get_bind"] = lambda *_, **__: self._connection  # a routing session must not leave the transaction
-        vars(plain)["begin"] = partial(_begin_at_once, plain)
+        vars(plain)["begin"] = partial(self._begin, plain)
         self._stack.callback(plain.close)
-        self._session, self._read_later = plain, False
+        self._session, self._read_later, self._joined = plain, False, set()
         bound = partial(
             handler,
             *(session if one is SESSION else one for one in args),
@@ -217,6 +211,16 @@ class _SessionLoan(Loan):
         finally:
             self._session, self._failed = None, plain
         return self._flush(plain, result)
+
+    def _begin(self, session: Session, nested: bool = False) -> SessionTransaction:
+        """SQLAlchemy would send ``SAVEPOINT`` only with its own next statement."""
+        early, self._begun_early = self._begun_early, None
+        if not nested and early is not None and early is session.get_transaction():
+            return early
+        transaction = type(session).begin(session, nested=nested)
+        if nested:
+            session.connection()
+        return transaction
 
     async def _call_async(self, handler: Callable[[], Awaitable[object]], session: Session) -> object:
         try:
@@ -243,13 +247,24 @@ class _SessionLoan(Loan):
         return result
 
     async def join(self, for_step: bool = False) -> None:
-        """See `Loan.join`. As with ``using=``, the session provides its connection, and runs its listeners."""
+        """See `Loan.join`. It leaves the session's connection alone, because a listener may be the caller."""
         session = self._session
-        if not self._transaction.is_active or (session is not None and not session.is_active):
+        savepoint = None if session is None else session.get_nested_transaction()
+        if not self._transaction.is_active or (savepoint is not None and savepoint._state.name == "DEACTIVE"):
             raise ended_within("session.begin_nested()")
-        if session is not None:
-            self._read_later |= for_step
-            await self._run(session.connection)
+        if session is None:
+            return
+        self._read_later |= for_step
+        if (transaction := session.get_transaction()) is None:  # or a rollback would do nothing
+            transaction = self._begun_early = await self._run(session.begin)
+        if not self._joined:
+            event.listen(session, "after_soft_rollback", self._rolled_back)
+        self._joined.add(transaction)
+
+    def _rolled_back(self, _: Session, transaction: SessionTransaction) -> None:
+        """A session that has sent no statement does not tell its connection."""
+        if transaction in self._joined and self._transaction.is_active:
+            self._transaction.rollback()
 
     async def forget_call(self) -> None:
         """See `Loan.forget_call`."""

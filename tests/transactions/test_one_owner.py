@@ -202,6 +202,50 @@ async def test_a_step_reads_the_objects_of_its_session(site, kind):
 
 
 @on("sqlite")
+async def test_a_publish_leaves_the_session_as_it_was(site):
+    async def work(n, access):
+        session = access.db
+        session.sync_session.autobegin = n == 1
+        event.listen(session.sync_session, "after_begin", lambda *given: given[2].exec_driver_sql("select 1"))
+        await asyncio.gather(access.publish(n), access.publish(10 + n))
+        async with session.begin():
+            connection = await session.connection(execution_options={"logging_token": "tenant"})
+            assert connection.sync_connection.get_execution_options()["logging_token"] == "tenant"
+            await access.write(n)
+
+    await handled(site, "async session", work, [1, 2], attempts=1)
+    assert (site.sales(), site.waiting("sold")) == ([1, 2], [1, 2, 11, 12])
+
+
+@on("sqlite")
+@pytest.mark.parametrize("moment", ["after_begin", "after_flush", "before_commit", "after_commit"])
+async def test_a_listener_of_the_session_may_publish(site, moment):
+    async def work(n, access):
+        event.listen(access.db, moment, lambda *_: access.sold.publish(n), once=True)
+        await access.write(n)
+        access.db.commit()
+
+    await handled(site, "session", work, [1], attempts=1)
+    assert site.sales() == site.waiting("sold") == [1]
+
+
+@on("sqlite")
+async def test_a_rollback_without_statements_takes_the_publishes_along(site):
+    async def work(n, access):
+        if n == 1:
+            await access.publish(n)
+            return await access.db.rollback()
+        with suppress(KeyError):
+            async with access.db.begin():
+                await access.write(n)
+                await access.publish(n)
+                raise KeyError
+
+    await handled(site, "async session", work, [1, 2], attempts=1)
+    assert (site.sales(), site.waiting("sold"), site.waiting("orders.dead")) == ([], [], [1, 2])
+
+
+@on("sqlite")
 async def test_django_in_an_async_handler_is_warned_of(site, tmp_path, caplog):
     alias = alias_of(Site("sqlite", tmp_path / "other.db").url)
 
