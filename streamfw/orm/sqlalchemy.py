@@ -266,6 +266,12 @@ class _SessionLoan(Loan):
         if transaction in self._joined and self._transaction.is_active:
             self._transaction.rollback()
 
+    async def keep_call(self) -> None:
+        """See `Loan.keep_call`. What was published must not be committed without the objects that were added."""
+        await super().keep_call()
+        if self._failed is not None and self._joined:
+            await self._run(self._failed.flush)
+
     async def forget_call(self) -> None:
         """See `Loan.forget_call`."""
         await self._run(self._forget_call)

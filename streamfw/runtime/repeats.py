@@ -56,12 +56,16 @@ def undoing_failed_calls(handler: Call, with_middleware: Callable[[Call], Call])
         watch.half_done, watch.before_call = False, ""  # of the last message in a shared transaction
         try:
             result = await whole(message)
+        except Ack as raised:
+            result = raised
         except Exception:
             if not watch.skipped:
                 raise
         if watch.skipped:
             saving = True
             return RELEASE
+        if watch.half_done and message.unit.loan is not None and isinstance(as_outcome(result), Ack | None):
+            await message.unit.loan.keep_call()  # middleware has swallowed the error
         return result
 
     return outside

@@ -85,6 +85,10 @@ class Loan(ABC):
     async def forget_call(self) -> None:
         """Forget the last call, which has failed. The store is about to roll back to its beginning."""
 
+    async def keep_call(self) -> None:
+        """Prepare the commit after the last call has failed. Raises `BrokerRefused` if the ORM has rolled back."""
+        await self.join()
+
     @abstractmethod
     async def end(self, commit: bool) -> None:
         """Commit or roll back, unless the store has done it. Then run the ORM's hooks, and return the connection."""

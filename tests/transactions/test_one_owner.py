@@ -246,6 +246,25 @@ async def test_a_rollback_without_statements_takes_the_publishes_along(site):
 
 
 @on("sqlite")
+@pytest.mark.parametrize("kind", KINDS[1:])
+async def test_a_swallowed_error_commits_neither_half_nor_what_was_rolled_back(site, kind):
+    async def swallowing(message, call_next):
+        with suppress(KeyError):
+            return await call_next(message)
+
+    async def work(n, access):
+        await access.write(n)
+        await access.publish(n)
+        if n == 2:
+            await access.flush()
+            access.db.set_rollback(True) if kind == "django" else await access.end("rollback")
+        raise KeyError
+
+    await handled(site, kind, work, [1, 2], attempts=1, middleware=[swallowing])
+    assert (site.sales(), site.waiting("sold"), site.waiting("orders.dead")) == ([1], [1], [2])
+
+
+@on("sqlite")
 async def test_django_in_an_async_handler_is_warned_of(site, tmp_path, caplog):
     alias = alias_of(Site("sqlite", tmp_path / "other.db").url)
 
