@@ -8,15 +8,16 @@ from __future__ import annotations
 import re
 from typing import Final
 
-__all__ = ["without_commits"]
+__all__ = ["without_commits", "words_of"]
 
+_COMMENT: Final = r"--[^\n]*|/\*.*?(?:\*/|\Z)"
 _OWN: Final = re.compile(
-    r"\s*(begin(\s+(immediate|exclusive|deferred))?|start(?=\s)|commit|end)(\s+(work|transaction))?"
-    r"(\s+and(\s+no)?\s+chain)?[\s;]*",
-    re.IGNORECASE,
+    rf"(?>\s|{_COMMENT})*(begin(\s+(immediate|exclusive|deferred))?|start(?=\s)|commit|end)(\s+(work|transaction))?"
+    rf"(\s+and(\s+no)?\s+chain)?(?>[\s;]|{_COMMENT})*",
+    re.IGNORECASE | re.DOTALL,
 )
 # One statement of Postgres, with its strings, quoted names, comments and bodies of functions.
-_STATEMENT: Final = re.compile(r"""(?:'[^']*'|"[^"]*"|--[^\n]*|/\*.*?\*/|(\$\w*\$).*?\1|[^;])++""", re.DOTALL)
+_STATEMENT: Final = re.compile(rf"""(?:'[^']*'|"[^"]*"|{_COMMENT}|(\$\w*\$).*?(?:\1|\Z)|[^;])++""", re.DOTALL)
 
 
 def without_commits(sql: str, scripts: bool) -> str:
@@ -24,8 +25,14 @@ def without_commits(sql: str, scripts: bool) -> str:
     if _OWN.fullmatch(sql):
         return "select 1"
     # A backslash may or may not escape a quote, and BEGIN ATOMIC has an END of its own.
-    if not scripts or ";" not in sql or "\\" in sql or "atomic" in sql.lower():
+    if not scripts or ";" not in sql or "\\'" in sql or "atomic" in sql.lower():
         return sql
     statements = [found[0] for found in _STATEMENT.finditer(sql) if found[0].strip()]
     kept = [one for one in statements if not _OWN.fullmatch(one)]
     return sql if len(kept) == len(statements) else ";".join(kept) or "select 1"
+
+
+def words_of(script: str) -> list[list[str]]:
+    """Return the words of each statement, without comments."""
+    texts = (re.sub(_COMMENT, " ", found[0], flags=re.DOTALL) for found in _STATEMENT.finditer(script))
+    return [words for text in texts if (words := text.split())]

@@ -14,7 +14,7 @@ from typing import Final, TypeAlias
 
 from streamfw.errors import BrokerError, BrokerRefused
 
-from .own_commits import without_commits
+from .own_commits import without_commits, words_of
 
 __all__ = ["LOCK_WAIT", "SilenceCheck", "StatementWatch", "Step", "ended_within"]
 
@@ -94,7 +94,7 @@ class StatementWatch:
         script = script.lower()
         if "savepoint" not in script and not self._savepoints:
             return
-        for words in filter(None, map(str.split, script.split(";"))):
+        for words in words_of(script):
             name = words[-1].strip('"`')
             if words[0] == "savepoint":
                 self._savepoints.append((name, len(self.steps), time.monotonic()))

@@ -87,7 +87,7 @@ async def test_a_script_that_commits_joins_the_transaction(site, form, caplog):
 async def test_the_database_refuses_a_commit_in_another_spelling(site):
     async def work(n, access):
         await access.write(n)
-        await access.execute("commit /* now */")
+        await access.execute(f"commit /* now */ {'work' if site.name == 'mysql' else 'transaction'}")
 
     await handled(site, "raw", work, [1], attempts=2)
     assert (site.sales(), site.waiting("orders.dead")) == ([], [1])
@@ -110,6 +110,8 @@ async def test_a_handler_on_mysql_has_variables_and_temporary_tables(site):
     [
         "do $body$ begin null; end; $body$",
         "select 1 -- ; commit",
+        "/* a */ select case when true then 1 /* b */ end; select 2",
+        "begin /* a */ select 1 /* b */",
         "select E'\\'; commit; '",
         'select 1 as "; commit; "',
         "create function f() returns int begin atomic select 1; end",
@@ -117,6 +119,33 @@ async def test_a_handler_on_mysql_has_variables_and_temporary_tables(site):
 )
 def test_what_only_looks_like_a_commit_stays(sql):
     assert without_commits(sql, scripts=True) is sql
+
+
+@pytest.mark.parametrize(
+    ("sql", "kept"),
+    [
+        ("-- a file\nBEGIN;\nselect 1;\n/* it's done */ COMMIT; -- end", "\nselect 1; -- end"),
+        ("begin; select 'a' ~ '\\d'; commit", " select 'a' ~ '\\d'"),
+        ("commit /*controller='orders'*/", "select 1"),
+    ],
+)
+def test_comments_and_backslashes_do_not_hide_a_commit(sql, kept):
+    assert without_commits(sql, scripts=True) == kept
+
+
+@on("sqlite")
+async def test_comments_and_strings_do_not_hide_a_savepoint(site):
+    steps = []
+
+    async def work(n, access):
+        await access.execute("-- it may fail\nsavepoint a")
+        await access.after_commit(partial(steps.append, "undone"))
+        await access.execute("select '; release a ;'")
+        await access.execute("rollback to a /* it has; so undo */")
+        await access.after_commit(partial(steps.append, "kept"))
+
+    await handled(site, "raw", work, [1], attempts=1)
+    assert steps == ["kept"]
 
 
 @on("postgres")
