@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -160,10 +160,11 @@ class HandlerTransaction(LongTransaction):
             vars(self.connection)["query"] = self._query
 
     async def _query(self, sql: str | bytes, unbuffered: bool = False) -> object:
-        """Every statement of a cursor passes here. Ours are bytes."""
+        """Every statement of a cursor passes here. Ours are bytes, and so are those of ``executemany``."""
         query = partial(type(self.connection).query, self.connection)  # type: ignore[attr-defined]
         if not isinstance(sql, str):
-            return await query(sql, unbuffered)
+            with nullcontext() if self._turn.locked() else self.watch.statement():
+                return await query(sql, unbuffered)
         with self.watch.statement(sql):
             return await query(self.watch.cleaned(sql), unbuffered)
 

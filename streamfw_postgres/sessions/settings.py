@@ -126,6 +126,17 @@ class Session(asyncpg.Connection):
                 raise
             raise asyncpg.InterfaceError("connection is closed") from error
 
+    async def _prepare(self, *args: object, **options: object) -> object:
+        """What runs a prepared statement, or copies records, passes only here."""
+        if self.watch is not None:
+            self.watch.use()
+        return await super()._prepare(*args, **options)  # type: ignore[misc]
+
+    async def _copy_in(self, *args: object) -> object:
+        if self.watch is not None:
+            self.watch.use()
+        return await super()._copy_in(*args)  # type: ignore[misc]
+
     def terminate(self) -> None:
         """See `asyncpg.Connection.terminate`."""
         if self.on_terminate is not None and not self.is_closed():

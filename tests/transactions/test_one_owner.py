@@ -67,6 +67,33 @@ async def test_a_failed_call_is_undone_when_middleware_repeats_it(site, kind, mi
     assert not site.waiting("orders.dead")
 
 
+@pytest.mark.parametrize(
+    ("site", "how"), [("postgres", "copy"), ("postgres", "prepare"), ("mysql", "many")], indirect=["site"]
+)
+async def test_a_failed_call_is_undone_however_it_has_written(site, how):
+    numbers = []
+
+    async def repeating(message, call_next):
+        numbers[:] = [2, 1]
+        with suppress(KeyError):
+            return await call_next(message)
+        return await call_next(message)
+
+    async def work(n, access):
+        row = (numbers.pop(),)
+        if how == "copy":
+            await access.db.copy_to_table("sale", source=memoryview(b"%d" % row))
+        elif how == "prepare":
+            await (await access.db.prepare("insert into sale values ($1)")).fetch(*row)
+        else:
+            await access.db.cursor().executemany("insert into sale values (%s)", [row])
+        if numbers:
+            raise KeyError
+
+    await handled(site, "raw", work, [1], attempts=1, middleware=[repeating])
+    assert site.sales() == [2]
+
+
 @on("postgres")
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
 async def test_a_script_that_commits_joins_the_transaction(site, form, caplog):
