@@ -26,6 +26,7 @@ logger = logging.getLogger("streamfw")
 Begin: TypeAlias = Callable[[Sequence[Any]], AbstractAsyncContextManager[UnitOfWork]]
 TOO_OFTEN = 3  # broken transactions of one message
 CONFLICTS = 100  # the same for conflicts with other transactions
+_CONFLICT_STATES = ("40001", "40P01")  # Postgres has a state of its own for a deadlock
 _OWN_COMMIT = (
     "%s: its handler says begin or commit, which does nothing: its writes are committed with the end of its message. "
     "Remove that, or use a savepoint"
@@ -165,7 +166,7 @@ def _is_conflict(error: BaseException | None) -> bool:
     for _ in range(8):  # causes may form a cycle
         if isinstance(error, BaseExceptionGroup):
             return any(map(_is_conflict, error.exceptions))
-        if error is None or getattr(error, "sqlstate", None) == "40001" or is_outdated_plan(error):
+        if error is None or getattr(error, "sqlstate", None) in _CONFLICT_STATES or is_outdated_plan(error):
             return error is not None
         error = error.__cause__
     return False

@@ -208,6 +208,23 @@ async def test_a_serialization_failure_uses_no_attempt(site, kind):
     assert (site.sales(), conflicts) == ([1], [])
 
 
+@on("postgres", "mysql")
+async def test_a_deadlock_uses_no_attempt(site):
+    site.sql("insert into sale values (-2)")
+    calls, together = [], asyncio.Barrier(2)
+
+    async def work(n, access):
+        calls.append(n)
+        if len(calls) <= 2:
+            await access.execute(f"select id from sale where id = {-n} for update")
+            await together.wait()
+            await access.execute(f"select id from sale where id = {n - 3} for update")
+        await access.write(n)
+
+    await handled(site, "raw", work, [1, 2], workers=2, attempts=1)
+    assert (site.sales(), len(calls)) == ([1, 2], 3)
+
+
 @on("sqlite", "postgres", "mysql")
 async def test_a_handlers_own_timeout_is_its_failure(site):
     calls = []
