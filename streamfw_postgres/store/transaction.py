@@ -302,7 +302,7 @@ class PooledTransaction(PostgresUnit):
         self._drop_outdated(error)
         await self._leave()
         too_late = getattr(getattr(error, "__cause__", None) or error, "sqlstate", None) == "25001"
-        if too_late and "ISOLATION" in str(error) and self._guarded and type(self) is PooledTransaction:
+        if too_late and "SET TRANSACTION" in str(error) and self._guarded and type(self) is PooledTransaction:
             self._pool.guards = False  # the guard counts as the first query
             raise BrokerUnavailable(_SETS_ISOLATION) from error
         if lost:

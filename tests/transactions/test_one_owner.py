@@ -368,9 +368,10 @@ async def test_a_handler_may_set_a_role(site, kind, form, commit):
 
 
 @on("postgres")
-async def test_a_handler_on_another_broker_may_set_its_isolation(site):
+@pytest.mark.parametrize("mode", ["isolation level serializable", "deferrable"])
+async def test_a_handler_on_another_broker_may_set_its_isolation(site, mode):
     async def work(n, access):
-        await access.execute("set transaction isolation level serializable")
+        await access.execute(f"set transaction {mode}")
         await access.write(n)
 
     async with site.subscriber("raw", work, transactional="db", attempts=1) as (handler, _):
