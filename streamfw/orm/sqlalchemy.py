@@ -196,6 +196,7 @@ class _SessionLoan(Loan):
         vars(plain)["get_bind"] = lambda *_, **__: self._connection  # a routing session must not leave the transaction
         vars(plain)["begin"] = partial(self._begin, plain)
         self._stack.callback(plain.close)
+        vars(plain)["close"] = partial(self._close, plain)
         self._session, self._read_later, self._joined = plain, False, set()
         bound = partial(
             handler,
@@ -221,6 +222,12 @@ class _SessionLoan(Loan):
         if nested:
             session.connection()
         return transaction
+
+    def _close(self, session: Session) -> None:
+        """What was published must not be committed without the objects that were added."""
+        if session is self._session and session.is_active and session.get_transaction() in self._joined:
+            session.flush()
+        type(session).close(session)
 
     async def _call_async(self, handler: Callable[[], Awaitable[object]], session: Session) -> object:
         try:

@@ -338,6 +338,17 @@ async def test_a_swallowed_error_commits_neither_half_nor_what_was_rolled_back(s
 
 
 @on("sqlite")
+async def test_a_session_that_its_handler_closes_leaves_no_event_without_its_row(site):
+    async def work(n, access):
+        async with access.db:
+            await access.write(n)
+            await access.publish(n)
+
+    await handled(site, "async session", work, [1], attempts=1)
+    assert site.sales() == site.waiting("sold") == [1]
+
+
+@on("sqlite")
 async def test_django_in_an_async_handler_is_warned_of(site, tmp_path, caplog):
     alias = alias_of(Site("sqlite", tmp_path / "other.db").url)
 
