@@ -65,13 +65,13 @@ def _iso(message: Message) -> str | None:
 
 
 def show_message(message: Message, facts: Sequence[tuple[str, str]], hidden: Sequence[str] = ()) -> None:
-    """Print a message: its id, these facts, its key, its headers without the `hidden` ones, its body and traceback."""
+    """Print a message: its id, these facts, its key, its headers without the `hidden` ones, its traceback and body."""
     say(one_line(message.message_id), "bold")
     shown = table("", "")
     shown.show_header = False
     for name, fact in (*facts, *fields_of(message, (*hidden, TRACEBACK))):
         shown.add_row(cell(name), cell(fact))
     console().print(shown)
-    print(body_of(message), end="\n\n")
     if traceback := text_of(message, TRACEBACK):
         print(printable(traceback), end="\n\n")
+    print(body_of(message), end="\n\n")  # last, because scripts read it from the end
