@@ -23,14 +23,15 @@ def stored_and_opened(release, program, *arguments):
 
 
 @pytest.fixture
-def url(kind, request, tmp_path):
+def url(kind, request, tmp_path, monkeypatch):
     match kind:
         case "sqlite":
             return f"sqlite:///{tmp_path}/released.db"
         case "postgres" | "log":
-            return f"{request.getfixturevalue('database').dsn}&auto_migrate=true"
+            monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__AUTO_MIGRATE", "true")  # b6f9a05 does not read it in a URL
+            return request.getfixturevalue("database").dsn
         case "kafka":
-            request.getfixturevalue("monkeypatch").setenv("STREAMFW_BROKERS__DEFAULT__CREATE_TOPICS", "true")
+            monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__CREATE_TOPICS", "true")
     return request.getfixturevalue("own_redis" if kind == "redis" else kind).url
 
 
