@@ -202,6 +202,7 @@ async def test_the_gauges_of_an_app(kafka: Kafka) -> None:
         await eventually(lambda: source_of(app).group.gate)
         await fill(kafka, name, numbers(range(3, 10)), partition=0)
         await fill(kafka, name, numbers(range(10, 15)), partition=1)
+        await eventually(lambda: app.snapshot().subscribers[0].counters["acked"] == 11)  # both partitions were read
         await eventually(lambda: gauges() == {"live": 1, "lag": 7, "open": 1, "partitions": 2})
         registry = CollectorRegistry()
         registry.register(collector(app))
