@@ -20,6 +20,7 @@ a few crashes, all of them would become dead letters. These rules prevent that:
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence, Set
 from typing import Generic, Protocol
 
@@ -160,12 +161,13 @@ class Isolation(Generic[Row]):
         # Only a suspect that was really alone is marked: if the process dies now, this one has killed it.
         marked = quiet and len(suspects) == 1 and not self._has_company(ids)
         current = IsolatedSuspects(self._solo, list(ids), self.recovered)
-        if marked:
-            try:
-                await self._table.mark(suspects[0], mark(self.recovered, ALONE))
-            except BaseException:
-                current.end()  # it is delivered when the source is open again
-                raise
+        try:
+            if marked and not await self._mark_alone(suspects[0]):
+                current.end()
+                return ()
+        except BaseException:
+            current.end()  # it is delivered when the source is open again
+            raise
         self.current, self.waiting = current, []
         self.watch = asyncio.create_task(self._survive(suspects[0], current, marked), name="streamfw suspect")
         self._table.log.warning(
@@ -175,6 +177,15 @@ class Isolation(Generic[Row]):
             self.recovered % ALONE,
         )
         return suspects
+
+    async def _mark_alone(self, suspect: Row) -> bool:
+        """Store that a suspect is alone. If its lease has ended meanwhile, it will not begin: then take the mark back,
+        which would condemn it, and return False."""
+        await self._table.mark(suspect, mark(self.recovered, ALONE))
+        if not suspect.lost and not (suspect.claim.leased and suspect.claim.until <= time.monotonic()):
+            return True
+        await self._table.mark(suspect, self.recovered % ALONE)
+        return False
 
     def _has_company(self, ids: Set[RowId]) -> bool:
         """Return whether other rows of this source are open and do not wait for a retry or a limit."""

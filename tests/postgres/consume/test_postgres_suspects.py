@@ -204,6 +204,24 @@ async def test_where_the_others_do_not_come_to_rest_it_is_not_marked_as_alone(
     await ack(source, [delivery])
 
 
+async def test_a_suspect_whose_lease_ends_while_it_is_marked_is_not_condemned(on: Kit, monkeypatch) -> None:
+    source = await on.open("q", attempts=1, dead_letter="d")
+    await on.publish("q", b"harmless")
+    await _recovered(on, recovered=1, attempt=1)
+    mark, marks = source._table.mark, []
+
+    async def slow_mark(row, recovered):
+        await mark(row, recovered)
+        marks.append(recovered)
+        if len(marks) == 1:
+            row.claim.until = 0.0
+
+    monkeypatch.setattr(source._table, "mark", slow_mark)
+    (delivery,) = await fetch(source)
+    assert marks == [suspects.ALONE + 1, 1, suspects.ALONE + 1] and not delivery.lost
+    await ack(source, [delivery])
+
+
 async def test_given_back_it_did_not_die_alone_and_a_retry_clears_it(on: Kit) -> None:
     source = await on.open("q", attempts=3, dead_letter="d")
     await on.publish("q", b"1")
