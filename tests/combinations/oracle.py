@@ -58,6 +58,10 @@ def nothing_is_lost(case, ledger):
         elif has_effects(case, group) and (lost := missing(case, ledger, group, "effect")):
             yield f"{lost} had no effect"
     condemned = {item for entry in ledger.of("failed") if entry.text == "for good" for item in entry.items}
+    if condemned and case.handler == "batch" and "none" not in (case.transaction, case.inbox):
+        # handlers.md: a transactional batch has one outcome, also for the copies that the inbox hides from the handler.
+        handled = ledger.by_item("handled", MAIN)
+        condemned |= {item for item, sent in ledger.by_item("committed").items() if sent[1:] and item in handled}
     if innocent := ledger.by_item("dead").keys() - condemned:
         yield f"{innocent} are dead letters without a cause"
 

@@ -30,6 +30,7 @@ def together(*items):
 
 KILLED = sent(A) + ran(A, replica="victim") + fact("killed", replica="victim") + ran(A)
 LAPSED = "the lease of 1 messages in work has ended"
+BATCH = "handler=batch transaction=own inbox=done"
 LEDGERS = [  # the rule that breaks (0: none), the case, the ledger
     (0, "order=key limit=key", sent(A, B, C) + together(A, C) + ran(B)),
     (0, "order=key", fact("publishing", A) + sent(B) + fact("committed", A) + ran(B, A)),
@@ -39,6 +40,8 @@ LEDGERS = [  # the rule that breaks (0: none), the case, the ledger
     (0, "source=stream event=restart", sent(A, C) + ran(C) + fact("drained") + ran(A, C)),
     (1, "", sent(A, B) + ran(A)),
     (1, "", sent(A) + fact("dead", A)),
+    (0, BATCH, sent(A, A, B) + ran(A) + fact("effect", A) + fact("failed", B, text="for good") + fact("dead", A, B)),
+    (1, BATCH, sent(A, B) + ran(A) + fact("effect", A) + fact("failed", B, text="for good") + fact("dead", A, B)),
     (1, "neighbours=group", sent(A, B) + ran(A, B) + ran(A, group=LATE)),
     (1, "transaction=store", sent(A) + ran(A)),
     (1, "publisher=unique", sent(A) + ran(A) + sent(B)),
