@@ -301,8 +301,9 @@ class Connection(ABC):
         Called concurrently for the subscribers of an app. If it is cancelled, nothing stays open.
 
         A group stays registered when its sources close, and collects messages meanwhile. The first group of a name gets
-        everything published before, with `Capabilities.kept`. Later groups get new messages, or everything stored in a
-        log. Sources of one group share the messages, also within one connection. Without `Capabilities.kept`, this also
+        everything published before, with `Capabilities.kept`; `expect` can register several first groups together.
+        Later groups get new messages, or everything stored in a log.
+        Sources of one group share the messages, also within one connection. Without `Capabilities.kept`, this also
         creates the queue for `Subscription.dead_letter`.
         """
 

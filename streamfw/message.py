@@ -174,7 +174,7 @@ DEAD_LETTER_HEADERS: Final = frozenset(
 
 
 LAST_ERROR: Final = "streamfw-last-error"
-"""Where a broker has no other place: the last error of a stored retry. Handlers do not see it."""
+"""The last error of a stored retry, on brokers with no other place for it. Handlers do not see this header."""
 LEFT_OUT: Final = "streamfw-headers-left-out"
 """The names of headers that a dead letter lacks, because they were too large to be published again."""
 

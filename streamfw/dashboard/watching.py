@@ -69,7 +69,7 @@ class Watcher(ABC):
 
     @property
     def watched(self) -> bool:
-        """Whether it goes on reading."""
+        """True if reading goes on."""
         return self.records or self.viewed
 
     def start(self) -> None:

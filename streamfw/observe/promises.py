@@ -33,7 +33,7 @@ _TESTED: Final = ("memory", "sqlite", "postgres", "mysql", "mariadb", "kafka", "
 
 
 class Facts(NamedTuple):
-    """What decides the exceptions of a subscriber. The core imports no broker, so it goes by `url` and class names."""
+    """The facts behind a subscriber's exceptions. The core imports no broker, so it goes by `url` and class names."""
 
     url: str
     subscription: Subscription

@@ -224,7 +224,7 @@ class _SessionLoan(Loan):
         return transaction
 
     def _close(self, session: Session) -> None:
-        """What was published must not be committed without the objects that were added."""
+        """A publish must not be committed without the objects that were added."""
         if session is self._session and session.is_active and session.get_transaction() in self._joined:
             session.flush()
         type(session).close(session)

@@ -1,4 +1,4 @@
-"""What the owner of a transaction sees of the statements that a handler runs in it.
+"""Watches the statements that a handler runs, for the owner of its transaction.
 
 Each driver and ORM reports them here. Whether a transaction is open, or may commit, is left to the database. Only
 savepoints and harmless commits are recognised by their text, because no driver tells of them.

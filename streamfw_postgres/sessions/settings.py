@@ -127,7 +127,7 @@ class Session(asyncpg.Connection):
             raise asyncpg.InterfaceError("connection is closed") from error
 
     async def _prepare(self, *args: object, **options: object) -> object:
-        """What runs a prepared statement, or copies records, passes only here."""
+        """Prepared statements and copies of records pass only here."""
         if self.watch is not None:
             self.watch.use()
         return await super()._prepare(*args, **options)  # type: ignore[misc]

@@ -154,7 +154,7 @@ class Congestion:
         if possible and wider and self._notebook is not None:
             self._notebook.put(_PREFETCH, Note(wider, pause=math.inf))
             if await self._notebook.store():
-                text = "%s: waiting messages fill its prefetch of %d; it begins anew with %d"
+                text = "%s: waiting messages fill its prefetch of %d; it starts again with %d"
                 log.info(text, self._plan.where, self._window.size, wider)
                 self._window.agreed = wider
                 return True
