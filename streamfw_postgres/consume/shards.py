@@ -26,6 +26,7 @@ import logging
 import math
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.leases.rows import OpenRows, new_token
@@ -79,6 +80,7 @@ class Shards:
         self.consumer = consumer
         self.token = 0
         self._asked = new_token()  # the token of our row until an answer says that it exists
+        self._given_up = 0  # the token of a former row, which a renewal without an answer may have kept alive
         self.claiming = asyncio.Lock()
         """Held by a claim, from reading `claimable` until the pump gets its rows, and while rows are given back."""
         self.trouble = Trouble(log, "renewing this process's share of a subscription")
@@ -128,7 +130,7 @@ class Shards:
     def lose(self) -> None:
         """Note that all shards are lost."""
         self.token = self._mine = 0
-        self._asked = new_token()
+        self._given_up, self._asked = self._asked, new_token()
         self._leaving.clear()
         self._allow(0, 0)
         self.look()
@@ -141,7 +143,8 @@ class Shards:
     async def leave(self, timeout: float) -> None:
         """Give up all shards. Raises `BrokerError`."""
         token, self.token = self.token or self._asked, 0
-        await self._upkeep.leave(self.consumer, token, timeout)
+        tokens = [token, self._given_up] if self._given_up else [token]
+        await asyncio.gather(*(self._upkeep.leave(self.consumer, one, timeout) for one in tokens))
 
     # -- the task
 
@@ -153,6 +156,7 @@ class Shards:
                 if loop.time() + 0.002 >= self._renew_at or self._emptied():
                     pause = _SOON
                     await self._share()
+                    await self._remove_former_row()
                     await self._hand_back()
                     self.trouble.worked()
                 else:
@@ -187,7 +191,6 @@ class Shards:
             total, used = self._permits.total, max(self._permits.in_use, self._fairly_allowed)
         answer = await self._upkeep.share(self._lease, self.consumer, token, self._lease, kept, total, used)
         if self.token != known:  # it was lost by our clock meanwhile
-            await self._upkeep.leave(self.consumer, token, self._lease / 4)
             return
         if answer is None:  # the group was removed; a group of this name exists again when somebody opens it
             self._renew_at = sent + self._poll
@@ -211,6 +214,15 @@ class Shards:
             self._tell()
         self._next(sent, mine.bit_count() < fair or allowed != fairly, again)
         await self._balance(mine.bit_count() - len(self._leaving) - fair)
+
+    async def _remove_former_row(self) -> None:
+        """Free the shards of a row that we have given up. After a failure, the next renewal tries again."""
+        if token := self._given_up:
+            with suppress(BrokerError):
+                await self._upkeep.leave(self.consumer, token, self._lease / 4)
+                if token == self._given_up:
+                    self._given_up = 0
+                self.look()
 
     def _next(self, sent: float, unfair: bool, again: float | None) -> None:
         """Set the time of the next exchange: when another member may have ended, or soon if the shares are not fair

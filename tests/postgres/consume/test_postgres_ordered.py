@@ -420,3 +420,15 @@ async def test_a_member_does_not_end_during_a_claim(on: Kit) -> None:
     assert await asyncio.wait_for(second._claims.value(share), 5) == 0
     await claims.fetch("commit")
     assert await second._claims.value(share) == ALL_SHARDS
+
+
+@pytest.mark.parametrize("ends_at_once", [False, True])
+async def test_a_member_removes_the_row_that_it_gave_up_by_its_own_clock(database, ends_at_once):
+    """The row lives on if the server got a renewal whose answer was lost."""
+    async with kit(database, poll=0.1, lease=600) as on:
+        source = await _ordered(on)
+        _shards(source).lose()
+        if not ends_at_once:
+            await eventually(lambda: _claimable(source) == [60])
+        await source.close()
+        assert await on.sql.fetchval("select count(*) from streamfw.member") == 0
