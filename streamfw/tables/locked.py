@@ -3,7 +3,7 @@
 Theory of operation
     Outcomes are recorded until the last row of the claim has one. If the table has a lease column, a claim ends after
     `LONGEST_CLAIM` at the latest, and its unfinished rows get a lease. Otherwise it lasts as long as its slowest row.
-    So claims begin with one row per worker, and only grow while they end quickly.
+    So claims begin with one row per worker, and only grow while they end quickly and rows are left.
 
     A renewal is a statement on the claim's connection. Without one, the server ends the session, which frees the rows
     of a suspended process.
@@ -119,6 +119,7 @@ class LockedSource(RowSource):
             await lock.locking.drop()
             raise
         if not rows:
+            self._size = self._least  # the next rows may be slow ones
             await lock.locking.drop()
             return rows
         lock.rows, lock.token = {row.id: row for row in rows}, claim.token

@@ -19,13 +19,18 @@ async def test_free_processes_share_a_backlog(cell, record_property):
         await cell.start()
     if cell.keeps("processes share") and not cell.keeps("free process"):
         await cell.until_all_work()
-    items, published = await cell.publish(*cell.items(12, act="hold")), time.monotonic()
+    items, published = list(await cell.publish(*cell.items(12, act="hold"))), time.monotonic()
 
     def at_work():
         return {entry.replica for item in items for entry in cell.begins(item)}
 
+    async def all_are_at_work():
+        if len(at_work()) < 3 and not cell.keeps("free process"):  # busy members may keep all that they have claimed
+            items.extend(await cell.publish(cell.item(f"more{len(items)}", "hold")))
+        return len(at_work()) == 3
+
     await cell.until("a handler is at work", at_work)
-    await cell.judge_soon("processes share", "all three members are at work", lambda: len(at_work()) == 3)
+    await cell.judge_soon("processes share", "all three members are at work", all_are_at_work)
     if cell.keeps("processes share"):
         record_property(FIGURE, time.monotonic() - published)
     cell.open_gate()
