@@ -51,7 +51,7 @@ from .brokerkit.addresses import address_of_url
 from .brokerkit.cancellation import to_its_end
 from .contract import Contract
 from .delivery import Delivery
-from .errors import BrokerError, PublishError, SettleError, Unsupported, redact
+from .errors import BrokerError, BrokerRefused, PublishError, SettleError, UnknownRefusal, Unsupported, redact
 from .limit import LimitKind
 from .message import Outgoing
 from .outcome import Outcome
@@ -361,7 +361,10 @@ class Broker(ABC):
         """Connect for the life of the context. Raises `BrokerError` if the server is unreachable or refuses."""
         connection = self.new_connection()
         try:
-            await connection.begin()
+            try:
+                await connection.begin()
+            except UnknownRefusal as error:
+                raise BrokerRefused(str(error)) from error.__cause__
             yield connection
         finally:
             await to_its_end(connection.close())

@@ -10,6 +10,7 @@
     ├── BrokerError              the connection or what it opened
     │   ├── BrokerUnavailable    transient: the runtime tries again
     │   ├── BrokerRefused        terminal: credentials, a missing table, a version; the app stops
+    │   │   ├── UnknownRefusal   an answer that no list names: an outage, once the broker has connected
     │   │   └── NotPutBack       dead letters that have no way back to their group
     │   └── BrokerClosed         a handle that was kept past its connection
     ├── PublishError             one message was not accepted (answered for each message)
@@ -75,6 +76,7 @@ __all__ = [
     "StreamError",
     "TooLarge",
     "Unavailable",
+    "UnknownRefusal",
     "Unroutable",
     "Unsupported",
     "WorkerDied",
@@ -147,6 +149,14 @@ class BrokerUnavailable(BrokerError):
 
 class BrokerRefused(BrokerError):
     """The server refuses, and retrying cannot help."""
+
+
+class UnknownRefusal(BrokerUnavailable, BrokerRefused):
+    """The server answers with an error that its back end lists neither as permanent nor as passing.
+
+    Proxies and new versions have errors of their own, so it is transient. Only `Broker.connect` takes it as permanent,
+    because nothing has worked yet. One message may be its cause, so code that divides refused work catches it too.
+    """
 
 
 class NotPutBack(BrokerRefused):

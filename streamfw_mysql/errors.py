@@ -12,7 +12,7 @@ from asyncmy.errors import MySQLError
 
 from streamfw.brokerkit.leases.table import Failure
 from streamfw.brokerkit.secrets import certificate_alert
-from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, TooLarge
+from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, TooLarge, UnknownRefusal
 from streamfw.util.printable import one_line
 
 __all__ = [
@@ -30,13 +30,15 @@ __all__ = [
 
 DRIVER_ERRORS: Final = (MySQLError, OSError)
 DEADLOCK: Final = 1213
-READ_ONLY: Final = (1290, 1792, 1836)
+READ_ONLY: Final = (1290, 1792, 1836, 1874, 3989)
 
 _LOCKED: Final = (1205, 3572)
-_LOGIN: Final = (1045, 1698, 1820, 1862, 3118, 4151)
+_BLOCKED: Final = (3955, 4150)  # after too many wrong passwords, which may be ours during a rotation
+_LOGIN: Final = (1045, 1698, 1820, 1862, 3118, 4151, *_BLOCKED)
 _RIGHT: Final = "grant the user select, insert, update and delete on the database, and create and index at first"
 _ADVICE: Final = {
     **dict.fromkeys(_LOGIN, "check user and password, and whether the account requires TLS"),
+    **dict.fromkeys(_BLOCKED, "check the password, and unblock the account with `flush privileges`"),
     **dict.fromkeys((1044, 1142, 1143), _RIGHT),
     1049: "create the database first",
     1130: "the account is not allowed from this host",
@@ -50,12 +52,16 @@ _ENDED: Final = (1053, 1152, 1153, 1154, 1156, 1158, 1159, 1160, 1161, 1184, 192
 _TRANSIENT: Final = (
     *(1021, 1030, 1037, 1038, 1041, 1114, 1135, 1180, 1206, 1637),  # no disk space or memory
     *(1040, 1043, 1129, 1203, 1226),  # no connection is left
-    *(1020, 1317, 1412, 1615, 1969, 3024, 3101, DEADLOCK, *_LOCKED),  # rolled back or interrupted
+    *(1020, 1317, 1412, 1615, 1969, 3024, 3100, 3101, DEADLOCK, *_LOCKED),  # rolled back or interrupted
     *(1047, 3032, *READ_ONLY),  # not ready, during a failover
+    *(9001, 9002, 9501),  # ProxySQL or RDS Proxy has no connection to the server
 )
+# Wrong SQL, a missing table or right. Not every driver has the SQLSTATE, whose class is 42 for all of those.
+_WRONG_SQL: Final = (1054, 1064, 1146)
 _DATA: Final = (
     *(1048, 1062, 1452, 1526, 1644, 3819, 4025),  # constraints, partitions, triggers
     *(1264, 1265, 1292, 1364, 1366, 1406, 1906, 3105, 3140),  # values
+    *(1267, 1270, 1271, 1300, 1977, 3854, 3988),  # text that a character set lacks
 )
 
 
@@ -70,10 +76,14 @@ def number(error: BaseException | None) -> int:
     return found if isinstance(found, int) else 0
 
 
+def _state(error: BaseException) -> str:
+    return getattr(error.__cause__ if isinstance(error, BrokerError) else error, "sqlstate", None) or ""
+
+
 def is_lost(error: BaseException) -> bool:
     """Return whether the connection cannot be used after this error of the driver."""
     code = number(error)
-    return code < 1000 or 2000 <= code < 3000 or code in _ENDED
+    return (code < 1000 or 2000 <= code < 3000 or code in _ENDED) and _state(error) != "45000"  # a trigger's number
 
 
 def refuses_login(error: BaseException) -> bool:
@@ -94,7 +104,10 @@ def translated(error: BaseException, doing: str) -> BrokerError:
         return BrokerRefused(f"{text}; {_ADVICE[code]}")
     if is_lost(error):
         return Lost(text)
-    return BrokerUnavailable(text) if code in _TRANSIENT else BrokerRefused(text)
+    if code in _TRANSIENT:
+        return BrokerUnavailable(text)
+    is_permanent = refuses_row(error) or code in _WRONG_SQL or _state(error).startswith("42")
+    return BrokerRefused(text) if is_permanent else UnknownRefusal(text)
 
 
 def failure(error: BrokerError) -> Failure | None:
@@ -108,5 +121,5 @@ def failure(error: BrokerError) -> Failure | None:
 
 def refuses_row(error: BaseException) -> bool:
     """Return whether a type, a constraint or a trigger objects to a row. For the errors of any MySQL driver."""
-    state = getattr(error.__cause__, "sqlstate", None) or ""
-    return state.startswith(("21", "22", "23", "45")) or number(error) in _DATA
+    code = number(error)
+    return code in _DATA or (code not in _TRANSIENT and _state(error).startswith(("21", "22", "23", "45")))

@@ -15,7 +15,7 @@ from streamfw.brokerkit.secrets import SecretUnavailable, current_tls
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.store.sql import in_thread
 
-from .errors import DRIVER_ERRORS, refuses_login, translated
+from .errors import DRIVER_ERRORS, Lost, refuses_login, translated
 from .link import Link
 from .settings import Settings
 
@@ -100,7 +100,7 @@ class Login:
         if self._admitted and refuses_login(error):  # a password may be in the middle of a rotation
             self.refusal = str(ours)
             return BrokerUnavailable(self.refusal)
-        return BrokerUnavailable(str(ours)) if ours.transient else ours  # never `Lost`: nothing was sent
+        return BrokerUnavailable(str(ours)) if isinstance(ours, Lost) else ours  # nothing was sent
 
     async def _driver(self, password: str) -> asyncmy.Connection:
         s = self._settings

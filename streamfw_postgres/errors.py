@@ -10,7 +10,7 @@ import ssl
 
 import asyncpg
 
-from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, UnknownRefusal
 
 __all__ = [
     "DRIVER_ERRORS",
@@ -46,10 +46,16 @@ _TRANSIENT = (
     "40",  # rolled back: deadlock, serialization
     "55P03",  # a lock timeout
     "25006",  # read-only: a standby, during a failover
+    *("25P03", "25P04"),  # the server has ended a transaction that was idle or long
     "0A000",  # "cached plan must not change result type", during a migration
     "XX000",
 )
-_BREAKS = ("08", "57P", "58")
+_PERMANENT = (
+    *("21", "22", "23", "27", "44", "54"),  # values, constraints and limits
+    *("25", "2B", "2D", "3B", "42"),  # wrong SQL, or the wrong place for it
+    "55000",  # not set up for it, or a replication slot that is lost
+)
+_BREAKS = ("08", "25P03", "25P04", "57P", "58")
 # asyncpg's messages for a connection that has ended.
 _LOST = re.compile("closed|released back to the pool")
 
@@ -87,7 +93,7 @@ def _by_sqlstate(error: asyncpg.PostgresError, doing: str) -> BrokerError:
         return BrokerRefused(f"{text}; {hint}")
     if state.startswith(_TRANSIENT) or not state:
         return BrokerUnavailable(text)
-    return BrokerRefused(text)
+    return BrokerRefused(text) if state.startswith(_PERMANENT) else UnknownRefusal(text)
 
 
 def _said(error: BaseException) -> str:

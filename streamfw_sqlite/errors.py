@@ -6,7 +6,7 @@ import sqlite3
 from typing import Final
 
 from streamfw.brokerkit.leases.table import Failure
-from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, UnknownRefusal
 from streamfw.util.printable import one_line
 
 __all__ = ["BUSY", "code_of", "failure", "translated"]
@@ -23,13 +23,15 @@ _TRANSIENT: Final = {
     sqlite3.SQLITE_NOMEM: "free memory",
     sqlite3.SQLITE_INTERRUPT: "it was cancelled",
 }
+_OF_A_ROW: Final = (sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_TOOBIG, sqlite3.SQLITE_MISMATCH)
 _LASTING: Final = {
+    **dict.fromkeys((0, sqlite3.SQLITE_ERROR, *_OF_A_ROW), ""),  # a value that Python cannot bind, or wrong SQL
     sqlite3.SQLITE_CORRUPT: _DAMAGED,
     sqlite3.SQLITE_NOTADB: _DAMAGED,
     sqlite3.SQLITE_READONLY: _RIGHTS,
     sqlite3.SQLITE_PERM: _RIGHTS,
-    sqlite3.SQLITE_CANTOPEN: f"its directory must exist, and {_RIGHTS}",
 }
+_UNOPENED: Final = f"its directory must exist, and {_RIGHTS}"  # later, the process may just have too many open files
 
 
 def code_of(error: BaseException | None) -> int:
@@ -40,9 +42,9 @@ def code_of(error: BaseException | None) -> int:
 def translated(error: Exception, path: str) -> BrokerError:
     """Return the error of streamfw, with advice."""
     code = code_of(error)
-    advice = _TRANSIENT.get(code) or _LASTING.get(code)
+    advice = _TRANSIENT.get(code) or _LASTING.get(code) or _UNOPENED * (code == sqlite3.SQLITE_CANTOPEN)
     text = f"SQLite {path}: {one_line(str(error))}{f'; {advice}' if advice else ''}"
-    made = BrokerUnavailable(text) if code in _TRANSIENT else BrokerRefused(text)
+    made = (BrokerUnavailable if code in _TRANSIENT else BrokerRefused if code in _LASTING else UnknownRefusal)(text)
     made.__cause__ = error
     return made
 
@@ -50,6 +52,6 @@ def translated(error: Exception, path: str) -> BrokerError:
 def failure(error: BrokerError) -> Failure | None:
     """See `Database.failure`. A commit may be in the log although its disk has reported an error."""
     code = code_of(error.__cause__)
-    if code in (sqlite3.SQLITE_CONSTRAINT, sqlite3.SQLITE_TOOBIG, sqlite3.SQLITE_MISMATCH):
+    if code in _OF_A_ROW:
         return "refused"
     return "cut" if code == sqlite3.SQLITE_IOERR else None

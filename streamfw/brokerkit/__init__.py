@@ -23,6 +23,7 @@ from streamfw.errors import (
     StaleDelivery,
     TooLarge,
     Unavailable,
+    UnknownRefusal,
     Unroutable,
     Unsupported,
 )
@@ -67,6 +68,7 @@ __all__ = [
     "TooLarge",
     "Unavailable",
     "UnitConnection",
+    "UnknownRefusal",
     "Unroutable",
     "Unsupported",
     "Watermark",

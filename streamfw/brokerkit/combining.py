@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Generic, TypeVar
 
-from streamfw.errors import BrokerClosed, BrokerError
+from streamfw.errors import BrokerClosed, BrokerRefused
 
 __all__ = ["Combined"]
 
@@ -77,7 +77,7 @@ class Combined(Generic[T, R]):
         try:
             answers = await self._call([item for waiting in group for item in waiting.items])
         except Exception as error:
-            if len(group) > 1 and isinstance(error, BrokerError) and not error.transient:
+            if len(group) > 1 and isinstance(error, BrokerRefused):
                 for waiting in group:
                     await self._answer([waiting])
                 return

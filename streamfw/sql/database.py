@@ -17,8 +17,10 @@ from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, 
 from logging import Logger
 from typing import Any, ClassVar, Protocol, TypeAlias, TypeVar
 
+from streamfw.brokerkit import header_column
 from streamfw.brokerkit.leases.table import Failure
 from streamfw.errors import BrokerError
+from streamfw.message import Outgoing
 from streamfw.store.sql import Loan
 from streamfw.store.transactions import Terms
 from streamfw.store.watch import StatementWatch
@@ -121,6 +123,10 @@ class Dialect(ABC):
     @abstractmethod
     def on_conflict(self, key: Sequence[str], replaced: Sequence[str] = ()) -> str:
         """Return the ending of an insert that locks a row with the same key instead, and sets its `replaced`."""
+
+    def stored_headers(self, message: Outgoing) -> bytes | None:
+        """Return the headers of a new row of the standard table."""
+        return header_column.encode(message.headers)
 
     def refusal(self, error: Exception) -> str | None:
         """Return the reason if an error of a session means that a table refuses a row. The transaction goes on."""

@@ -120,7 +120,7 @@ class LockedTransaction(PostgresUnit):
         except DRIVER_ERRORS as error:
             known = self._holder.limit() or translated(error, "ending a handler's transaction")
             # After a serialization failure, this snapshot can never be committed.
-            if known.transient or is_ended(self.connection):
+            if not isinstance(known, BrokerRefused) or is_ended(self.connection):
                 await self._broken()
             raise known from error
         except asyncio.CancelledError:
