@@ -48,7 +48,8 @@ class RunningApp(Protocol):
 
 class UsingSubscriber(msgspec.Struct, frozen=True, kw_only=True):
     """A subscriber that uses a component. `where`: how errors name it. `store`: the broker in whose transaction its
-    handler runs, if any. `app`: the name of its app. `middleware`: all that it has, the outermost first."""
+    handler runs, if any. `app`: the name of its app. `middleware`: all that it has, the outermost first.
+    `marked`: its effects happen once only with a mark in that transaction."""
 
     where: str
     broker: str
@@ -57,6 +58,7 @@ class UsingSubscriber(msgspec.Struct, frozen=True, kw_only=True):
     store: str | None = None
     app: str = ""
     middleware: tuple[object, ...] = ()
+    marked: bool = False
 
 
 class ComponentUse(msgspec.Struct, frozen=True, kw_only=True):

@@ -74,7 +74,11 @@ class SharedCommit(msgspec.Struct, frozen=True):
 class Declaration(msgspec.Struct, kw_only=True):
     """The options of one `@subscriber`. Everything is checked at build, so that all mistakes are reported together.
 
-    `schedule`: for periodic work, when it is due, in words.
+    `schedule`: for periodic work, when it is due, in words. The build sets these in an app with a store:
+
+    - `publishes_on`: the broker of its publishers, if that is not `broker`.
+    - `marked`: it runs in the store's transaction in the place of its broker's, so it needs an inbox there.
+    - `inbox`: that inbox, if its middleware has none.
     """
 
     handler: Callable[..., Any]
@@ -104,6 +108,9 @@ class Declaration(msgspec.Struct, kw_only=True):
     task_per_message: bool = False
     durations: bool | None = None
     schedule: str | None = None
+    publishes_on: str | None = None
+    marked: bool = False
+    inbox: Middleware | None = None
     unknown: Mapping[str, object] = {}
 
     @property
@@ -181,9 +188,9 @@ def subscriber(source: str | object, /, **options: Unpack[SubscriberOptions]) ->
       name another broker: ``publishes=Publisher("receipts", broker="events")``.
     - `replies_to`: patterns of addresses that replies may be sent to, because the sender chooses the address (default:
       the broker's own reply inboxes). An empty list: none.
-    - `transactional`: run the handler in a transaction that also settles the message. With the name of another broker
-      of the app that has transactions (Postgres), run it in one of that broker. It commits before the message is
-      settled, so add an `Inbox`.
+    - `transactional`: run the handler in a transaction that also settles the message. In an app with a `store`, it is
+      the store's transaction, with an inbox and an outbox. With the name of a database among the app's brokers, it is
+      one of that broker, which commits before the message is settled, so add an `Inbox`.
     - `commit`: with `SharedCommit`, several messages share one such transaction. That is faster, but locks last longer,
       and the handlers run again if one of them fails.
     - `task_per_message`: run each message in its own task, for libraries that bind a scope to the current task. This

@@ -21,7 +21,7 @@ class Limit(msgspec.Struct, frozen=True, repr_omit_defaults=True):
 
     - `by`: with ``"key"``, the limit holds for each key by itself. Messages without a key have no limit then.
     - `each_process`: the limit holds for each process by itself. Every broker can do that.
-    - `store`: the broker that remembers a rate over restarts, if not the subscriber's own. Databases and memory can.
+    - `store`: the database that remembers a rate over restarts (default: the subscriber's own, or the app's `store`).
     """
 
     count: int

@@ -30,7 +30,7 @@ from streamfw.config.reading import read
 from streamfw.config.settings import Settings
 from streamfw.declaration import Declaration, SubscriberOptions, declarations, subscriber
 from streamfw.deprecated.members import released_app
-from streamfw.errors import ConfigError, NotRunning, PublishError, Unsupported
+from streamfw.errors import ConfigError, NotRunning, PublishError
 from streamfw.lifespan import Lifespan, lifespan_mistakes, open_lifespan, state_type
 from streamfw.message import IfWaiting, Outgoing, Placed
 from streamfw.middleware import Middleware, PublishMiddleware
@@ -46,7 +46,6 @@ from streamfw.publishing.replies import ReplyInbox
 from streamfw.publishing.unawaited import log_unawaited_publishes
 from streamfw.router import Router
 from streamfw.runtime.offload import dispatch as blocking
-from streamfw.unique import UniqueMessages
 from streamfw.util.functions import location_of, name_of
 
 from .forgotten import Handlers, second_copy
@@ -71,6 +70,8 @@ class App:
     - `name`: the default group of its subscribers.
     - `broker`: the URL of its only broker, or a `Broker`. Short for ``brokers={"default": ..}``.
     - `brokers`: names with their URLs or `Broker` objects. Subscribers use ``default`` unless they name another.
+    - `store`: the name of a database among them. It supplies what the others lack: transactions, schedules, delays,
+      limits and unique messages.
     - `lifespan`: an async generator function, or a function that returns an async context manager. It may take the app
       as its parameter. Handlers get what it yields by type (``Annotated[Pool, State]``). Yield a tuple for several
       values.
@@ -78,8 +79,8 @@ class App:
     - `codec`: encodes and decodes bodies (default JSON).
     - `publishers`: `Publisher` objects that belong to this app.
     - `components`: parts that live with the app (`streamfw.component`).
-    - `outbox`: the broker, on Postgres, that stores what is published to other brokers in its transactions. The app
-      sends it on after the commit. See `Outbox`.
+    - `outbox`: the database that stores what is published to other brokers in its transactions. The app sends it on
+      after the commit. An app with a `store` has one. See `Outbox`.
     - `drain_timeout`: seconds that handlers may take to finish when the app stops.
     - `threads`: the largest number of `def` handlers at the same time (default 40). `processes`: the number of child
       processes for handlers with ``run_in="process"`` (default: one per worker).
@@ -100,6 +101,7 @@ class App:
         name: str | None = None,
         broker: str | Broker | None = None,
         brokers: Mapping[str, str | Broker] | None = None,
+        store: str | None = None,
         lifespan: Lifespan | None = None,
         middleware: Sequence[Middleware] = (),
         publish_middleware: Sequence[PublishMiddleware] = (),
@@ -121,6 +123,7 @@ class App:
         log_unawaited_publishes()
         self._name, self._config = name, config
         options = {
+            "store": store,
             "drain_timeout": drain_timeout,
             "threads": threads,
             "processes": processes,
@@ -333,8 +336,8 @@ class App:
           content, id and delay. ``"reject"`` raises `Duplicate`.
         - `window`: seconds after the publish in which the message counts as waiting, even if it is done.
 
-        Each group counts by itself, and a message that it has taken does not wait any more. For Postgres and memory.
-        Otherwise raises `Rejected`.
+        Each group counts by itself, and a message that it has taken does not wait any more. For databases, memory and
+        apps with a `store`, where it waits until it is due. Otherwise raises `Rejected`.
         """
         if "using" in options:
             self.build()
@@ -345,11 +348,10 @@ class App:
     ) -> bool:
         """Remove a message that still waits at `name`, by its id or its unique key. Return whether there was one.
 
-        It is fast by key. By id, it reads everything that waits there. For Postgres and memory. Otherwise raises
-        `Unsupported`.
+        It is fast by key. By id, it reads everything that waits there. For databases and memory, and for delayed
+        messages in an app with a `store`. Otherwise raises `Unsupported`.
         """
-        _one_of(message_id, unique_key)
-        return await (await self._waiting_at(name, broker)).cancel(name, message_id=message_id, unique_key=unique_key)
+        return await self._publish_path(broker).change(name, None, message_id, unique_key)
 
     async def reschedule(
         self,
@@ -362,17 +364,9 @@ class App:
     ) -> bool:
         """Deliver a waiting message `delay` seconds from now, whether that is earlier or later than before. Otherwise
         like `cancel`."""
-        _one_of(message_id, unique_key)
         if not 0 <= delay < 10**9:
             raise ValueError(f"delay={delay!r}: seconds from now, from 0 to less than 1e9 (31 years)")
-        waiting = await self._waiting_at(name, broker)
-        return await waiting.reschedule(name, delay, message_id=message_id, unique_key=unique_key)
-
-    async def _waiting_at(self, name: str, broker: str) -> UniqueMessages:
-        path = self._publish_path(broker)
-        if path.routes is not None and (table := path.routes.table_of(name)) is not None:
-            raise Unsupported(f"the messages of {name!r} are rows of table {table.table!r}: change them with SQL")
-        return UniqueMessages.of(await path.connected())
+        return await self._publish_path(broker).change(name, delay, message_id, unique_key)
 
     async def request(
         self,
@@ -556,8 +550,3 @@ def _imported_twice(target: str) -> str:
         f"The main module is imported again as {target.partition(':')[0]!r}, which creates a second copy of the app: "
         f"start it with `streamfw run {target}`, or call app.run() in another module that imports the app"
     )
-
-
-def _one_of(message_id: str | None, unique_key: str | None) -> None:
-    if (message_id is None) == (unique_key is None):
-        raise ValueError("which message? Give message_id= or unique_key=")

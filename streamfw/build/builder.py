@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -22,6 +22,7 @@ from streamfw.config.settings import SubscriberSettings
 from streamfw.declaration import DEFAULT_DEAD_LETTER, Batch, Declaration, PublishTarget
 from streamfw.errors import BuildError, ConfigError, StreamError, located
 from streamfw.lifespan import may_yield
+from streamfw.memory.broker import MemoryBroker
 from streamfw.middleware import Call, Middleware, compose, compose_batch
 from streamfw.observe.logs import SubscriberLog
 from streamfw.observe.tracing import BrokerFacts, SubscriberFacts
@@ -37,6 +38,7 @@ from streamfw.scheduling.schedule import Schedule
 from streamfw.scheduling.scheduler import Scheduled, Scheduler
 from streamfw.scheduling.store import ScheduleStore
 from streamfw.shared.options import Shared
+from streamfw.store.naming import SET_STORE
 from streamfw.tables.options import QueueTable
 from streamfw.unique import UniqueMessages
 from streamfw.util.functions import location_of, name_of, place_of
@@ -54,11 +56,12 @@ from .components import (
 )
 from .declaration_checks import codec_mistake, middleware_mistakes, option_mistakes
 from .honoured import unhonoured
-from .limits import limit_mistakes, limiter_of
+from .limits import LimitUse
 from .outbox_use import OutboxUse
 from .placement import placement_mistakes, run_elsewhere
 from .pools import Pools
 from .signature import Compiled, compile_call, returned
+from .store_use import StoreUse, store_mistakes
 from .table_routes import route_publisher, route_subscriber, routes_of
 from .transactions import TransactionUse, store_of, with_middleware
 from .wrappers import in_a_task, publishing, putting_aside
@@ -74,7 +77,7 @@ class Builder:
         self._settings, self._codec, self._middleware = app.settings, app.codec, app.middleware
         self._publish_middleware, self._inbox = app.publish_middleware, app.inbox
         self._connection, self._state_type = app.connection, app.state_type
-        self._app, self._outbox = app, OutboxUse(app.outbox, app.forward)
+        self._app = app
         self._publish_paths: dict[str, PublishPath] = {}
         self._offload = Offload(app.settings.threads, app.settings.processes)
         self._given = app.brokers
@@ -90,13 +93,16 @@ class Builder:
 
     def build(self, declared: Sequence[Declaration], publishers: Sequence[Publisher[Any]]) -> Built:
         """Build the app. Raises one `ExceptionGroup` of `BuildError` and `ConfigError`."""
-        self._brokers = self._outbox.brokers = make_brokers(self._settings, self._given, self._errors)
+        self._brokers = make_brokers(self._settings, self._given, self._errors)
+        self._store = StoreUse(self._store_name(), self._brokers, declared, self._app.outbox)
+        self._outbox = OutboxUse(self._app, self._brokers, self._store)
         used = components_among(self._middleware, self._publish_middleware, *(d.middleware for d in declared))
+        self._store.attach(used)
         for mistake in misplaced(self._components, used):
             self.wrong("components", mistake)
         self._components = components_among(self._components)
         self._transactions = TransactionUse(self._brokers, self._components, self._connection)
-        self._pools = Pools(self._brokers)
+        self._pools = Pools(self._brokers, self._store)
         self._check_app()
         for name, broker in self._brokers.items():
             self._publish_paths[name] = PublishPath(
@@ -117,7 +123,7 @@ class Builder:
             self.wrong("outbox", mistake)
         relays = self._outbox.relays()
         self._internal = [relay.handler for relay in relays]
-        declared = [*declared, *relays]
+        declared = [*map(self._store.placed, declared), *relays]
         for name in self._settings.subscribers:
             if name not in (names := [_handler_name(d) for d in declared]):
                 self._errors.append(ConfigError(f"subscribers.{name}", f"no handler has this name{near(name, names)}"))
@@ -139,6 +145,7 @@ class Builder:
             else:
                 self.wrong("publishers", f"{given!r} is not a Publisher")
         self._follow_routes(subscribers)
+        self._warnings += _unread(declared, subscribers, publishers) if not self._errors else ()
         if self._errors:
             lines = "".join(f"\n  {number}. {located(error)}" for number, error in enumerate(self._errors, 1))
             raise ExceptionGroup(f"the app cannot be built:{lines}\n", self._errors)
@@ -152,7 +159,22 @@ class Builder:
             components=components,
             origins=self._app.origins,
             warnings=self._warnings,
+            store=self._store.name,
         )
+
+    def _store_name(self) -> str | None:
+        """Return the setting `store`, if it is sound."""
+        name = self._settings.store
+        if name is None or self._has_failed(name):
+            return None
+        if mistakes := [ConfigError("store", mistake) for mistake in store_mistakes(name, self._brokers)]:
+            self._errors += mistakes
+            return None
+        durable = [each for each, one in self._brokers.items() if not isinstance(one, MemoryBroker)]
+        if durable and name not in durable:
+            lost = "so its marks, delayed messages and outbox are lost when the process ends"
+            self._warnings.append(f"the store {name!r} is in memory, {lost}: give it the URL of a database")
+        return name
 
     def _unconfigured(self, declared: Sequence[Declaration]) -> Callable[[str], Connection]:
         """Warn that the default broker is memory, and return the connection for its publishes. An app that may use
@@ -181,14 +203,15 @@ class Builder:
         for name in wanted:
             if name not in names:
                 self._errors.append(ConfigError("only", f"no handler has the name {name!r}{near(name, names)}"))
-        return [d for d in declared if _handler_name(d) in wanted]
+        relays = self._internal if self._store.name is not None else ()  # the code need not know of them
+        return [d for d in declared if _handler_name(d) in wanted or d.handler in relays]
 
     def _check_components(
         self, declared: Sequence[Declaration], subscribers: Sequence[BuiltSubscriber]
     ) -> list[Component]:
         """Find the components, also among the middleware, and let each of them check itself."""
         layers = [layer for d in declared for layer in (d.middleware if isinstance(d.middleware, Sequence) else ())]
-        made = [*self._transactions.orms, *([self._pools] if self._pools.borrowers else [])]
+        made = [*self._store.added, *self._transactions.orms, *([self._pools] if self._pools.borrowers else [])]
         components = components_among(self._components, self._middleware, self._publish_middleware, layers, made)
         users = [(one.using, [*one.using.middleware, *one.compiled.components]) for one in subscribers]
         for name, mistake in component_mistakes(components, users, self._publish_middleware, self._brokers):
@@ -225,10 +248,12 @@ class Builder:
         if broker is None or not sound:
             self._signature_only(d)
             return None
-        for mistake in limit_mistakes(d, self._brokers):
-            self._wrong(d, mistake)
+        own = broker.capabilities_of(self._subscription(d, None))
+        if d.transactional is True and not isinstance(declared.transactional, str) and self._store.runs(d, own):
+            d = self._store.in_transaction(d, self._middleware_of(d))
         d = self._transactions.resolved(d)
-        limiter = limiter_of(d, self._connection)
+        limits = LimitUse(d, broker.capabilities_of(self._subscription(d, None)), self._brokers, self._store.name)
+        limiter = limits.limiter(self._connection)
         subscription = self._subscription(d, limiter)
         self._check_queue(d, subscription, broker.queue_of(subscription))
         capabilities = broker.capabilities_of(subscription)
@@ -238,6 +263,7 @@ class Builder:
             subscription = self._subscription(d, limiter)
         for mistake in (
             *unhonoured(d, capabilities, broker),
+            *limits.mistakes(),
             *self._transactions.store_mistakes(d),
             *broker.mistakes(subscription),
         ):
@@ -247,7 +273,16 @@ class Builder:
             self._wrong(d, mistake)
         if compiled is None or len(self._errors) > before:
             return None
-        return self._assemble(d, subscription, capabilities, compiled, limiter)
+        built = self._assemble(d, subscription, capabilities, compiled, limiter)
+        journal = isinstance(subscription.source, Shared) and subscription.source.store == self._store.name
+        supplied = {
+            "transaction": d.marked,
+            "schedule": d.publishes_on not in (None, d.broker),
+            "journal": journal,
+        }
+        if self._store.name is not None:
+            built.from_store = (*(what for what, holds in supplied.items() if holds), *limits.from_store())
+        return built
 
     def _scheduled(self, d: Declaration) -> Declaration:
         """Return the declaration of periodic work with the name of its queue. Others are returned as they are."""
@@ -260,8 +295,8 @@ class Builder:
         broker = self._brokers.get(d.broker)
         if broker is not None and not broker.offers(ScheduleStore):
             stores = [each for each, one in self._brokers.items() if one.offers(ScheduleStore)]
-            here = f" (here: {', '.join(stores)})" if stores else ", such as one on Postgres"
-            self._wrong(d, f"broker {d.broker!r} stores no schedules: name one that does with broker={here}")
+            here = f" (here: {', '.join(stores)})" if stores else ""
+            self._wrong(d, f"broker {d.broker!r} stores no schedules: name one that does with broker={here}{SET_STORE}")
         self._schedules.append(Scheduled(name, d.broker, d.source))
         # Firings are JSON, whatever codec the app has.
         return msgspec.structs.replace(d, source=name, schedule=d.source.name, codec=JsonCodec())
@@ -290,9 +325,12 @@ class Builder:
 
     def _no_broker(self, where: str, name: str) -> None:
         """Report an unknown broker, unless the reason why it could not be created was reported already."""
-        paths = (f"brokers.{name}.", f"brokers.{name}:")
-        if not any(isinstance(e, ConfigError) and f"{e.path}:".startswith(paths) for e in self._errors):
+        if not self._has_failed(name):
             self.wrong(where, f"{no_broker(name)}{near(name, self._brokers)}")
+
+    def _has_failed(self, broker: str) -> bool:
+        paths = (f"brokers.{broker}.", f"brokers.{broker}:")
+        return any(isinstance(e, ConfigError) and f"{e.path}:".startswith(paths) for e in self._errors)
 
     def _signature_only(self, d: Declaration) -> None:
         """Check the parameters too, although something else is wrong already."""
@@ -301,6 +339,8 @@ class Builder:
     def _subscription(self, d: Declaration, limiter: Limiter | None) -> Subscription:
         dead_letter = f"{d.name}.dead" if d.dead_letter == DEFAULT_DEAD_LETTER else d.dead_letter
         source = d.source.within(self._brokers, self._connection) if isinstance(d.source, Shared) else d.source
+        if isinstance(source, Shared):
+            self._store.give_journal(source, d.broker)
         return Subscription(
             d.name,
             d.group if d.group is not None else self._settings.name,
@@ -403,7 +443,9 @@ class Builder:
 
     def _middleware_of(self, d: Declaration) -> Sequence[Middleware]:
         """Return the declared middleware of a subscriber. That of the app is for the user's handlers only."""
-        return d.middleware if d.handler in self._internal else each_inbox_once((*self._middleware, *d.middleware))
+        if d.handler in self._internal:
+            return d.middleware
+        return each_inbox_once((*([d.inbox] if d.inbox else []), *self._middleware, *d.middleware))
 
     def _user(self, d: Declaration, subscription: Subscription, capabilities: Capabilities) -> UsingSubscriber:
         """Return a subscriber as components see it."""
@@ -415,6 +457,7 @@ class Builder:
             store=store_of(d),
             app=self._settings.name,
             middleware=tuple(self._middleware_of(d)),
+            marked=d.marked,
         )
 
     def _assemble(
@@ -491,6 +534,7 @@ class Builder:
             make_plan=make_plan,
             using=using,
             durations=durations,
+            internal=d.handler in self._internal,
         )
 
     def _facts(self, d: Declaration, subscription: Subscription) -> SubscriberFacts:
@@ -522,8 +566,26 @@ class Builder:
 def _publisher(target: str | QueueTable | PublishTarget, d: Declaration) -> Publisher[Any]:
     """Return a publisher for this app: to a name on the subscriber's broker, or like the given one."""
     if isinstance(target, str | QueueTable):
-        return Publisher(target, broker=d.broker)
+        return Publisher(target, broker=d.publishes_on or d.broker)
     return Publisher(getattr(target, "table", None) or target.name, broker=target.broker)
+
+
+def _unread(
+    declared: Sequence[Declaration], subscribers: Sequence[BuiltSubscriber], publishers: Sequence[Publisher[Any]]
+) -> Iterator[str]:
+    """Yield a warning for each publisher whose name the app reads only on another broker. A handler that passes its own
+    name on is a bridge."""
+    found = [(repr(one), one.broker, one.name) for one in publishers]
+    for one in subscribers:
+        d = one.declaration
+        targets = [*(target for target, _ in one.compiled.publishers.values()), *filter(None, [d.publishes])]
+        found += [(d.where, *place) for place in map(one.place_of, targets) if place[1] != d.name]
+    for where, broker, name in dict.fromkeys(found):
+        if (read := [d.broker for d in declared if d.name == name]) and broker not in read:
+            yield (
+                f"{where} publishes to {name!r} on broker {broker!r}, but the app subscribes to it only on "
+                f"{read[0]!r}, so the messages may collect unread: write Publisher({name!r}, broker={read[0]!r})"
+            )
 
 
 def _system(broker: Broker) -> str:

@@ -56,7 +56,8 @@ class AppDeclaration(msgspec.Struct, kw_only=True):
 class BuiltSubscriber(msgspec.Struct, kw_only=True):
     """One subscriber, ready to be opened. `pump` is set while the app runs. `durations` is set if they are measured.
 
-    `paused`: it has no source. `earlier`: what it has counted before it was paused.
+    `paused`: it has no source. `earlier`: what it has counted before it was paused. `from_store`: what the app's store
+    supplies for it, of ``transaction``, ``schedule``, ``limit``, ``rate`` and ``journal``. `internal`: it is a relay.
     """
 
     declaration: Declaration
@@ -67,15 +68,18 @@ class BuiltSubscriber(msgspec.Struct, kw_only=True):
     make_plan: Callable[[Callable[[], Source]], Plan]
     using: UsingSubscriber
     durations: Histogram | None = None
+    from_store: tuple[str, ...] = ()
+    internal: bool = False
     pump: Any = None
     paused: bool = False
     earlier: Counters = msgspec.field(default_factory=Counters)
 
     def place_of(self, target: str | QueueTable | PublishTarget) -> tuple[str, str]:
         """Return the broker and the name to which it publishes for a target."""
+        own = self.declaration.publishes_on or self.broker
         if isinstance(target, str):
-            return self.broker, target
-        return self.broker if isinstance(target, QueueTable) else target.broker, target.name
+            return own, target
+        return own if isinstance(target, QueueTable) else target.broker, target.name
 
     def source(self) -> Source:
         """Return its open source, while the app runs."""
@@ -84,7 +88,8 @@ class BuiltSubscriber(msgspec.Struct, kw_only=True):
 
 
 class Built(msgspec.Struct, kw_only=True):
-    """A built app. `origins`: see `AppDeclaration`. `warnings`: likely mistakes that do not keep it from running."""
+    """A built app. `origins`: see `AppDeclaration`. `warnings`: likely mistakes that do not keep it from running.
+    `store`: the name of its store."""
 
     brokers: dict[str, Broker]
     subscribers: list[BuiltSubscriber]
@@ -95,6 +100,7 @@ class Built(msgspec.Struct, kw_only=True):
     components: list[Component]
     origins: Mapping[str, str] = {}
     warnings: list[str] = []
+    store: str | None = None
 
 
 def subscriptions_at(broker: str, subscribers: Sequence[BuiltSubscriber]) -> list[Subscription]:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from streamfw.broker import Broker, Capabilities
 from streamfw.declaration import Declaration
-from streamfw.limit import limits_of
 from streamfw.outcome import Retry
+from streamfw.store.naming import SET_STORE
 from streamfw.store.transactions import Transactions
 
 __all__ = ["unhonoured"]
@@ -22,14 +22,8 @@ def unhonoured(d: Declaration, capabilities: Capabilities, broker: Broker) -> li
             "transactional=True: no transaction can settle the messages of this source; "
             f"transactional={d.broker!r} runs the handler in one of its broker, where an inbox makes it happen once"
             if broker.capabilities.transactions and broker.offers(Transactions)
-            else "transactional=True: the broker has no transactions; the name of another one that has, "
-            "transactional='db', runs the handler in one of that"
+            else f"transactional=True: the broker has no transactions{SET_STORE}"
         )
-    wrong += [
-        f"limit={limit!r}: the broker cannot keep it over all processes; each_process=True keeps it in each process"
-        for limit in limits_of(d.limit)
-        if limit.kind is not None and limit.kind not in capabilities.limits
-    ]
     waits_here = not capabilities.retry or (d.ordered_by is not None and not capabilities.overtaking)
     if capabilities.longest_pause is not None and waits_here:
         wrong += _long_pauses(d, capabilities.longest_pause)

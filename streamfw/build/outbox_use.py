@@ -4,30 +4,47 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
+import msgspec
+
 from streamfw.broker import Broker, UnitOfWork
 from streamfw.brokerkit.option_errors import near, no_broker
 from streamfw.declaration import Declaration
-from streamfw.outbox.outbox import Forward, Outbox, OutboxUnit
-from streamfw.outbox.ownership import Origin, alias_mistakes, target_of
+from streamfw.errors import Unsupported
+from streamfw.outbox.outbox import Outbox, OutboxUnit, queue_of
+from streamfw.outbox.ownership import Origin, alias_mistakes, spelt, target_of
 from streamfw.outbox.relay import Relay
+from streamfw.outbox.relay_registry import RelayStore
+from streamfw.outbox.sharing import queue_to
 from streamfw.outbox.tracked import Tracked
+from streamfw.outbox.waiting import Waiting
 from streamfw.publishing.path import PublishPath
 from streamfw.store.caller_unit import CallerUnit
+from streamfw.store.naming import APP_STORE, SET_STORE, store_named
 from streamfw.store.transactions import CallerTransactions, Transactions
 
 from .built import AppDeclaration
 from .components import components_among
+from .store_use import StoreUse
+from .table_routes import routes_of
 
 __all__ = ["OutboxUse"]
 
 
 class OutboxUse:
-    """The outbox of an app, or none. `brokers` is set when they were created."""
+    """The outbox of an app, or none. An app with a store has one."""
 
-    def __init__(self, outbox: Outbox | None, forward: Forward) -> None:
-        self._outbox, self._forward = outbox, forward
-        self.brokers: dict[str, Broker] = {}
+    def __init__(self, app: AppDeclaration, brokers: Mapping[str, Broker], store: StoreUse) -> None:
+        outbox, self._forward, self.brokers, self._store = app.outbox, app.forward, brokers, store
+        self._named = outbox is not None and outbox.store is not APP_STORE
+        if outbox is None and store.name is not None:
+            outbox = Outbox()
+        if outbox is not None:
+            outbox = msgspec.structs.replace(outbox, store=store_named(outbox.store, store.name))
+            if not any(alias_mistakes(outbox.aliases)):
+                outbox = msgspec.structs.replace(outbox, aliases=(*outbox.aliases, *app.settings.outbox_aliases))
+        self._outbox = outbox
         self._origins: dict[str, Origin] = {}
+        self._waiting: dict[str, Waiting] = {}
 
     def attach(self, app: AppDeclaration, declared: Sequence[Declaration], paths: Mapping[str, PublishPath]) -> None:
         """Tell the parts that store messages which app and brokers they work for."""
@@ -42,24 +59,44 @@ class OutboxUse:
             target = target_of(broker, app_name) if used or broker.url != "memory://" else ""
             paths[name].origin = self._origins[name] = Origin(app_name, target, outbox.group, outbox.relay)
             paths[name].may_be_away |= bool(trackers) and name not in {*stores, *(one.store for one in trackers)}
+            if self._store.name is not None and self.of(name) is not None and not any(self.mistakes()):
+                paths[name].waiting = self._waiting[name] = self._waiting_for(name, outbox)
+
+    def _waiting_for(self, name: str, outbox: Outbox) -> Waiting:
+        origin, queue, routes = self._origins[name], queue_of(name), routes_of(self.brokers[name])
+        if outbox.emit and self.brokers[outbox.store].offers(RelayStore):  # no relay reads the common table
+            queue = queue_to(queue, origin)
+        addresses = [one for one in spelt(outbox.aliases) if "://" in one]
+        return Waiting(outbox.store, queue, name, origin, addresses, lambda to: routes and routes.table_of(to))
 
     def of(self, broker: str) -> Outbox | None:
         """Return the outbox for messages to this broker. None if they are published there at once."""
         outbox = self._outbox
-        return outbox if outbox is not None and broker != outbox.store and outbox.store in self.brokers else None
+        if outbox is None or broker in (outbox.store, self._store.twin) or outbox.store not in self.brokers:
+            return None
+        return outbox
 
     def caller_transactions(self, name: str) -> Callable[[object], UnitOfWork]:
         """Return what finds the caller's transaction for ``using=``."""
-        outbox = self.of(name)
+        outbox = self.of(name) if self._named or self._store.name is None or self._store.has_data_of(name) else None
         store = self.brokers[name if outbox is None else outbox.store]
         several = sum(isinstance(one, type(store)) for one in self.brokers.values()) > 1
         offered = store if isinstance(store, CallerTransactions) else None
 
         def transaction(connection: object) -> UnitOfWork:
-            unit = (offered or CallerTransactions.of(store)).caller_transaction(connection)
+            try:
+                unit = (offered or CallerTransactions.of(store)).caller_transaction(connection)
+            except Unsupported as error:
+                if offered is not None or self._store.name is not None:
+                    raise
+                raise Unsupported(f"{error}{SET_STORE}") from None
             if several and isinstance(unit, CallerUnit):
                 unit.among_several = several
-            return unit if outbox is None else OutboxUnit(outbox, unit, name, self._origins.get(name))
+            return (
+                unit
+                if outbox is None
+                else OutboxUnit(outbox, unit, name, self._origins.get(name), self._waiting.get(name))
+            )
 
         return transaction
 
@@ -73,8 +110,10 @@ class OutboxUse:
         if store is None:
             yield f"{no_broker(outbox.store)}{near(outbox.store, self.brokers)}"
         elif not store.offers(Transactions):
-            yield f"broker {outbox.store!r} has no transactions to store messages in; one on Postgres has"
-        elif len(self.brokers) == 1:
+            yield f"broker {outbox.store!r} has no transactions to store messages in{SET_STORE}"
+        elif self._store.name not in (None, outbox.store):
+            yield f"it is in {outbox.store!r}, but the store is {self._store.name!r}: write Outbox() without a name"
+        elif len(self.brokers) == 1 and self._store.name is None:
             yield "there is no other broker: what is published to the store itself needs no outbox"
 
     def relays(self) -> list[Declaration]:
@@ -83,6 +122,6 @@ class OutboxUse:
         if outbox is None or not outbox.relay or any(self.mistakes()):
             return []
         store = self.brokers[outbox.store]
-        targets = [name for name in self.brokers if name != outbox.store]
+        targets = [name for name in self.brokers if self.of(name) is not None]
         relays = [Relay(outbox, store, name, self._origins.get(name), self._forward) for name in targets]
         return [declaration for relay in relays for declaration in relay.subscribers()]

@@ -12,6 +12,7 @@ from streamfw.store.sql import SqlStore
 from streamfw.util.functions import place_of
 
 from .signature import Compiled
+from .store_use import StoreUse
 from .transactions import store_of
 
 __all__ = ["Pools"]
@@ -26,8 +27,8 @@ class Pools(Component):
 
     name = "pools"
 
-    def __init__(self, brokers: Mapping[str, Broker]) -> None:
-        self._brokers = brokers
+    def __init__(self, brokers: Mapping[str, Broker], store: StoreUse) -> None:
+        self._brokers, self._store = brokers, store
         self.borrowers: list[tuple[Compiled, str, str, bool]] = []
 
     def lend(self, d: Declaration, compiled: Compiled) -> Iterator[str]:
@@ -36,7 +37,8 @@ class Pools(Component):
         for parameter, (kind, marker) in compiled.pools.items():
             named = {name: one for name, one in self._brokers.items() if marker.broker in (None, name)}
             stores = [name for name, one in named.items() if one.offers(SqlStore) and _has_pool(one)]
-            stores = [name for name in (store_of(d), d.broker) if name and name in stores][:1] or stores
+            data = self._store.name if self._store.has_data_of(d.broker) else None
+            stores = [name for name in (store_of(d), data, d.broker) if name and name in stores][:1] or stores
             if marker.blocking != blocking:
                 yield f"parameter {parameter!r}: an `async def` handler takes a Pool, and a `def` handler a SyncPool"
             elif named and all(isinstance(one, MemoryBroker) for one in named.values()):

@@ -99,7 +99,7 @@ class TransactionUse:
             yield f"transactional={name!r}: that broker has no transactions for others; one on Postgres has"
         elif (d.commit or orm or sessions) and not (store.offers(SqlStore) or isinstance(store, MemoryBroker)):
             what = "commit=" if d.commit else "an ORM"
-            yield f"{what} needs a transaction in Postgres, MySQL or SQLite: name its broker, as in transactional='db'"
+            yield f"{what} needs a transaction in Postgres, MySQL or SQLite: set `store`, or transactional='db'"
         elif place_of(d.handler, d.run_in) == "thread" and not (orm or sessions):
             yield (
                 "transactional=True needs an `async def` handler, or an ORM: one that runs in a thread takes a Session "
@@ -136,7 +136,7 @@ class TransactionUse:
                     "the broker's Transaction, or an AsyncSession of SQLAlchemy"
                 )
             elif in_log and kind.__module__.startswith(("asyncpg", "psycopg", "sqlalchemy")):
-                yield f"parameter {name!r} needs a transaction in Postgres: name its broker, as in transactional='db'"
+                yield f"parameter {name!r} needs a transaction in Postgres: set `store`, or transactional='db'"
             elif store.offers(SqlStore) and orm is not None and orm.driver == "psycopg":
                 yield f"parameter {name!r}: the engine of its session uses psycopg: use `await session.connection()`"
         if orm is not None:

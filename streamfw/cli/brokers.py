@@ -8,13 +8,16 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Generic, TypeVar, cast
 
 from streamfw.administration import Administration
+from streamfw.app import App
 from streamfw.broker import Broker, Connection, Subscription
 from streamfw.brokerkit.option_errors import near
+from streamfw.build.built import Built
 from streamfw.config.brokers import make_broker, options_for
 from streamfw.config.reading import read
 from streamfw.errors import Unsupported
 from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.depths import Place, missing_data, require_data
+from streamfw.outbox.outbox import queue_of
 
 from .output import CommandError
 
@@ -22,6 +25,7 @@ __all__ = [
     "BrokerKind",
     "Place",
     "broker_of_command",
+    "built_of",
     "missing_data",
     "not_memory",
     "on_broker",
@@ -53,19 +57,34 @@ def broker_of_command(url: str | None) -> Broker:
     return make_broker("brokers.default", url, options_for(url, configured))
 
 
-def places_of(url: str | None, app: str | None) -> list[Place]:
-    """Return the broker at `url`, or all brokers of `app`. With both, `app` runs on the broker at `url`."""
-    if app is None:
-        return [Place(broker_of_command(url))]
+def built_of(url: str | None, app: str | None) -> Built:
+    """Build `app`, or an app without handlers from the configuration. `url` replaces its default broker."""
     from .app_loading import load_app
 
-    loaded = load_app(app)
+    loaded = App() if app is None else load_app(app)
+    if app is None:  # these settings name handlers
+        loaded.settings.subscribers, loaded.settings.only = {}, None
     if url is not None:
         loaded.use(url)
-    built = loaded.build()
+    return loaded.build()
+
+
+def places_of(url: str | None, app: str | None) -> list[Place]:
+    """Return the broker at `url`, all brokers of `app`, or the configured default and store. With both, `app` runs on
+    the broker at `url`."""
+    if app is None and (url is not None or read()[0].store is None):
+        return [Place(broker_of_command(url))]
+    built = built_of(url, app)
+    outboxes = [queue_of(name) for name, path in built.publish_paths.items() if path.waiting is not None]
     return [
-        Place(broker, [one.subscription for one in built.subscribers if one.broker == name], name)
+        Place(
+            broker,
+            [one.subscription for one in built.subscribers if one.broker == name],
+            name,
+            outboxes=outboxes if name == built.store else (),
+        )
         for name, broker in built.brokers.items()
+        if app is not None or name in ("default", built.store)
     ]
 
 
@@ -83,7 +102,8 @@ def place_of(name: str, url: str | None, app: str | None) -> Place:
     """Return the broker that `name` belongs to: the one at `url`, one that a subscriber of `app` reads it from, or the
     default."""
     places = places_to_change(url, app)
-    return _one_of(_reading(name, places) or [_default(places)])
+    stores = [place for place in places if place.outboxes and name.startswith((queue_of(""), "schedule."))]
+    return _one_of(_reading(name, places) or stores or [_default(places)])
 
 
 def _reading(name: str | None, places: Sequence[Place]) -> list[Place]:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import Generator, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Annotated, BinaryIO
@@ -16,12 +17,14 @@ import typer
 from rich.progress import Progress
 
 from streamfw.broker import Broker
+from streamfw.config.reading import read
 from streamfw.errors import PublishError, StreamError
 from streamfw.message import Headers, Outgoing, new_message_id
+from streamfw.outbox.waiting import Waiting
 from streamfw.publishing.sizes import check_sizes
 from streamfw.util.printable import one_line
 
-from .brokers import missing_data, not_memory, place_of
+from .brokers import Place, built_of, missing_data, not_memory, place_of
 from .lines import BadLine, json_lines
 from .output import AppOption, BrokerUrl, CommandError, console, counted, reporting, show_errors
 
@@ -29,6 +32,7 @@ __all__ = ["publish"]
 
 _TOGETHER = 1000  # messages per call of Connection.publish
 _LARGEST = 512 * 1024 * 1024  # bytes of a body, if the broker names no limit
+Publish = Callable[[Sequence[Outgoing]], Awaitable[Sequence[PublishError | None]]]
 _TOLD = 10  # refusals that are shown separately
 
 
@@ -67,19 +71,36 @@ def publish(
         delay=delay,
     )
     check_sizes(first)
-    target = not_memory(place_of(name, broker, app).broker, f"nobody would get {name!r} from")
-    longest = target.capabilities.max_body or _LARGEST
+    place = place_of(name, broker, app)
+    longest = not_memory(place.broker, f"nobody would get {name!r} from").capabilities.max_body or _LARGEST
+    target, waiting = _target(first, place, broker, app)
     if path := missing_data(target):
         _note(f"There is no database at {path} yet; publishing creates it.")
     if from_file:
         with _opened(body) as file:
             if lines:
-                asyncio.run(_publish_lines(target, first, file, from_line, longest))
+                asyncio.run(_publish_lines(target, waiting, first, file, from_line, longest))
                 return
             first.body = _whole(file, longest)
         if body.lower().endswith((".jsonl", ".ndjson")):
             _note("The whole file is one message. --lines sends one for each line.")
-    asyncio.run(_publish(target, first, count))
+    asyncio.run(_publish(target, waiting, first, count))
+
+
+def _target(message: Outgoing, place: Place, url: str | None, app: str | None) -> tuple[Broker, Waiting | None]:
+    """Return the broker that takes a message. A delayed one waits in the store, unless `url` names a broker that can
+    delay it."""
+    if message.delay and (app or read()[0].store) and (url is None or place.broker.capabilities.delay is None):
+        built = built_of(url, app)
+        if (waiting := built.publish_paths[place.broker_name].waiting) is not None and waiting.takes(message):
+            return not_memory(built.brokers[waiting.store], "the message would wait in"), waiting
+    return place.broker, None
+
+
+@asynccontextmanager
+async def _connected(broker: Broker, waiting: Waiting | None) -> AsyncIterator[Publish]:
+    async with broker.connect() as connection:
+        yield connection.publish if waiting is None else partial(waiting.publish, connection)
 
 
 def _note(text: str) -> None:
@@ -122,19 +143,21 @@ def _whole(file: BinaryIO, longest: int) -> bytes:
     )
 
 
-async def _publish_lines(broker: Broker, like: Outgoing, file: BinaryIO, first: int, longest: int) -> None:
+async def _publish_lines(
+    broker: Broker, waiting: Waiting | None, like: Outgoing, file: BinaryIO, first: int, longest: int
+) -> None:
     """Publish until a line is bad or refused. Every end says how far it got, so that the user can continue."""
     accepted, next_line = 0, first
     bar = Progress(console=console(stderr=True), transient=True, redirect_stdout=False, disable=not sys.stderr.isatty())
     task = bar.add_task("Publishing", total=_size(file) or None)
-    async with broker.connect() as connection:
+    async with _connected(broker, waiting) as send:
         try:
             with bar:
                 async for found in json_lines(file, first, longest, lambda size: bar.advance(task, size)):
                     for start in range(0, len(found), _TOGETHER):
                         numbers, bodies = zip(*found[start : start + _TOGETHER], strict=True)
                         messages = [_copy(like, body) for body in bodies]
-                        answers = await connection.publish(messages) or [None] * len(messages)
+                        answers = await send(messages) or [None] * len(messages)
                         if not sys.stdout.isatty():  # the ids would scroll the bar away
                             _tell(messages, answers)
                         accepted += answers.count(None)
@@ -165,13 +188,13 @@ def _pair(header: str) -> tuple[str, bytes]:
     return name, value.encode("utf-8", "surrogateescape")
 
 
-async def _publish(broker: Broker, first: Outgoing, count: int) -> None:
+async def _publish(broker: Broker, waiting: Waiting | None, first: Outgoing, count: int) -> None:
     """Publish `first` and its copies in order. Print the ids of the accepted ones."""
     messages = _copies(first, count)
     refused: list[Exception] = []
-    async with broker.connect() as connection:
+    async with _connected(broker, waiting) as send:
         while together := list(islice(messages, _TOGETHER)):
-            answers = await connection.publish(together)
+            answers = await send(together)
             refused += _tell(together, answers or [None] * len(together))
     if not refused:
         return

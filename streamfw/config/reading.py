@@ -2,6 +2,7 @@
 file overrides the defaults.
 
     name = "shop"                          STREAMFW_NAME=shop
+    store = "default"                      STREAMFW_STORE=default
     drain_timeout = 30.0                   STREAMFW_DRAIN_TIMEOUT=30
 
     [brokers.default]
@@ -206,9 +207,15 @@ class _Reading:
             if isinstance(plain.get(name), str):
                 del plain[name]
                 self.misplaced(name, "brokers.default", "url")
+        if isinstance(plain.get("store"), dict):
+            del plain["store"]
+            self.wrong("store", 'is the name of a broker, not a table: write store = "db", and its URL in [brokers.db]')
         settings = Settings(**self.converted("", plain, {n: k for n, k in kinds.items() if n in plain}, kinds))
         for name, table in self.tables("brokers"):
             url = table.get("url", "")
+            if table.pop("store", None) is not None:
+                how = "set STREAMFW_STORE, or write store = .. above the first [table] of the file"
+                self.wrong(f"brokers.{name}.store", f"is a setting of the app: {how}")
             misspelt = [key for key in table if key in _URL_ELSEWHERE] if not url else []
             if misspelt:
                 self.wrong(f"brokers.{name}.{misspelt[0]}", "unknown option; did you mean 'url'?")

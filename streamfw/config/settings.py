@@ -40,6 +40,8 @@ class Settings(msgspec.Struct, kw_only=True):
     """The settings of an app.
 
     - `name`: the app's name, which is the default group of its subscribers.
+    - `store`: the name of the broker, a database, that supplies what the others lack; None: nothing is supplied.
+    - `outbox_aliases`: former or other URLs of the app's brokers. The app also sends what the store holds for them.
     - `drain_timeout`: seconds that handlers may take to finish when the app stops.
     - `threads`: the largest number of `def` handlers at the same time.
     - `processes`: the number of child processes for handlers (None: one per worker that needs one).
@@ -60,6 +62,8 @@ class Settings(msgspec.Struct, kw_only=True):
     """
 
     name: str = "default"
+    store: str | None = None
+    outbox_aliases: list[str] = []
     drain_timeout: float = 30.0
     threads: int = 40
     processes: int | None = None
@@ -79,7 +83,7 @@ class Settings(msgspec.Struct, kw_only=True):
 
     def __rich_repr__(self) -> list[tuple[str, object]]:
         """Return the fields without secrets. Brokers appear by name, because URLs and options may hold passwords."""
-        hidden = {name: "***" for name in ("http_token", "sqs_credentials") if getattr(self, name)}
+        hidden = {name: "***" for name in ("http_token", "sqs_credentials", "outbox_aliases") if getattr(self, name)}
         return list({**msgspec.structs.asdict(self), **hidden, "brokers": list(self.brokers)}.items())
 
     def __repr__(self) -> str:

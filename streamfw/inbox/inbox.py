@@ -45,6 +45,7 @@ from streamfw.errors import BrokerError, BrokerRefused
 from streamfw.message import Message, MessageBatch
 from streamfw.middleware import Middleware, Next
 from streamfw.outcome import ACK, Retry
+from streamfw.store.naming import APP_STORE, store_named
 from streamfw.store.transactions import LOCK_WAIT
 from streamfw.unit_of_work import CURRENT_STEPS, Steps, after_commit
 
@@ -90,7 +91,7 @@ class _Turn(msgspec.Struct):
 class Inbox(Component):
     """Handles each message once. Use it as middleware of an app or of a subscriber.
 
-    - `store`: the broker of the app that stores the marks, on Postgres or in memory.
+    - `store`: the broker that stores the marks, a database or memory (default: the app's `store`, or ``default``).
     - `mode`: see above. By default ``"transactional"`` for subscribers that run in a transaction of the store, and
       ``"done"`` for others.
     - `key`: returns the identity of a message, for example from a header of another system (default: its message id).
@@ -103,10 +104,11 @@ class Inbox(Component):
     """
 
     name = "inbox"
+    prunes_every: float | None = None
 
     def __init__(
         self,
-        store: str = "default",
+        store: str = APP_STORE,
         mode: InboxMode | None = None,
         *,
         key: Callable[[Message], str | None] = lambda message: message.message_id,
@@ -117,7 +119,7 @@ class Inbox(Component):
     ) -> None:
         self._store, self._mode, self._key, self._keep, self._lease = store, mode, key, keep, lease
         self._owner = f"{os.getpid()}-{os.urandom(6).hex()}" + (f"/{owner}" if owner else "")
-        self._scope = scope
+        self._scope, self._given_store = scope, store
         self._consumers: set[str] = set()
         self._warned: set[str] = set()
         self._working: dict[tuple[str, str], _Turn] = {}  # messages in handlers
@@ -129,6 +131,16 @@ class Inbox(Component):
         self._ending = asyncio.Event()
         self._marks: Marks
 
+    @property
+    def store(self) -> str:
+        """The name of the broker that stores the marks."""
+        return self._store
+
+    def use_store(self, store: str | None) -> None:
+        """Note the store of the app. Called at build."""
+        self._store = store_named(self._given_store, store)
+        self._trouble = Trouble(logger, f"using the inbox in {self._store!r}")
+
     # -- as a component
 
     def check(self, use: ComponentUse) -> Iterable[str]:
@@ -137,7 +149,7 @@ class Inbox(Component):
         if broker is None:
             yield f"{no_broker(self._store)} that could store the marks"
         elif not broker.offers(MarkStore):
-            yield f"broker {self._store!r} cannot store marks: name one on Postgres, as in Inbox('db')"
+            yield f"broker {self._store!r} cannot store marks: set the app's `store`, or name a database: Inbox('db')"
         mode: object = self._mode
         if mode not in (None, "transactional", "done", "claim"):
             yield f"mode={self._mode!r}: transactional, done or claim is needed"
@@ -172,11 +184,11 @@ class Inbox(Component):
 
     async def run(self) -> None:
         """Remove old marks. That also finds out that the store is away, or back, while no message comes."""
-        pause = _PRUNE
+        pause = usual = self.prunes_every or _PRUNE
         while not await _within(pause, self._ending):
             try:
                 removed = await self._watched(self._marks.expire(self._consumers, self._keep.total_seconds(), _STEP))
-                pause = _MORE if removed >= _STEP else _PRUNE
+                pause = _MORE if removed >= _STEP else usual
             except BrokerError as error:
                 if not error.transient:
                     raise
@@ -226,7 +238,9 @@ class Inbox(Component):
         for one in _inside(self, subscriber):
             if isinstance(one, Inbox) and (one._store, one._key) == (self._store, self._key):
                 return None
-        return self._mode or ("transactional" if subscriber.store == self._store else "done")
+        if subscriber.store == self._store and (subscriber.marked or not self._mode):
+            return "transactional"
+        return self._mode or "done"
 
     def guarantee(self, subscriber: UsingSubscriber) -> str | None:
         """Describe what it does for a subscriber."""
@@ -281,6 +295,8 @@ class Inbox(Component):
 
         def identify(message: Message) -> str | None:
             identity = self._key(message)
+            if subscriber.marked and identity in (None, "") and subscriber.store == self._store:
+                identity = message.message_id
             if identity is message.message_id and isinstance(message, Delivery) and message.local_id:
                 identity = ""
             if identity == "" and subscriber.where not in self._warned:

@@ -15,19 +15,23 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import lru_cache
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from streamfw.broker import Connection, UnitOfWork
 from streamfw.errors import PublishError, Rejected, Unsupported
-from streamfw.message import NO_HEADERS, TOMBSTONE, Headers, Message, Outgoing
+from streamfw.message import NO_HEADERS, TOMBSTONE, Headers, Message, Outgoing, Unique
 from streamfw.outcome import Backoff, Outcome
+from streamfw.store.naming import APP_STORE
 
 from .ownership import Origin
 from .store import Emitting
 
-__all__ = ["SORTED", "Outbox", "OutboxUnit", "origin_of", "published_at", "queue_of", "restored", "row_of"]
+if TYPE_CHECKING:
+    from .waiting import Waiting
+
+__all__ = ["SORTED", "Outbox", "OutboxUnit", "origin_of", "published_at", "queue_of", "restored", "row_of", "waits"]
 
 _NAME: Final = "streamfw-outbox-name"
 _MORE: Final = "streamfw-outbox-options"
@@ -38,7 +42,8 @@ Forward = Callable[..., Awaitable[Sequence[PublishError | None]]]
 class Outbox(msgspec.Struct, frozen=True):
     """The options of an app's outbox: ``App(.., outbox=Outbox("db"))``, or ``outbox="db"`` for the defaults.
 
-    - `store`: the broker that stores the messages. It is the one whose transactions the handlers use.
+    - `store`: the broker that stores the messages, and whose transactions the handlers use (default: the app's `store`,
+      or ``default``).
     - `always`: also store what is published outside of a transaction. Then a publish returns as soon as the store has
       it, even if the broker is away.
     - `relay`: whether this app also sends them on. Of several apps with the same broker, one is enough.
@@ -51,7 +56,7 @@ class Outbox(msgspec.Struct, frozen=True):
     - `aliases`: other URLs of this app's brokers, and names of other apps. The relay also sends their messages.
     """
 
-    store: str = "default"
+    store: str = APP_STORE
     always: bool = False
     relay: bool = True
     batch: int = 500
@@ -62,8 +67,8 @@ class Outbox(msgspec.Struct, frozen=True):
 
 
 class _Options(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a row's message had beside its body, key and headers. `at`: when a delayed one was published. Earlier
-    releases ignore fields that they do not know."""
+    """What a row's message had beside its body, key and headers. `at`: when a delayed one was published. `id`: the
+    message's, if the row has another. Earlier releases ignore fields that they do not know."""
 
     delay: float = 0.0
     priority: int = 0
@@ -71,6 +76,9 @@ class _Options(msgspec.Struct, frozen=True, omit_defaults=True):
     kept: bool = True
     at: float = 0.0
     origin: Origin | None = None
+    id: str | None = None
+    unique: tuple[str, bool] | None = None  # the key, and whether it replaces
+    reply: bool = False
 
 
 @lru_cache(maxsize=256)
@@ -96,20 +104,29 @@ def published_at(row: Message | Outgoing) -> float:
     return _options(row.headers.raw(_MORE)).at or (row.timestamp if isinstance(row, Message) else 0.0)
 
 
+def waits(row: Outgoing) -> bool:
+    """Return whether a published message is the row of a delayed or unique one; see `waiting`."""
+    return row.name.startswith(queue_of("")) and _options(row.headers.raw(_MORE)).id is not None
+
+
 def queue_of(broker: str) -> str:
     """Return the name of the queue for a broker."""
     return f"outbox.{broker}"
 
 
-def row_of(message: Outgoing, broker: str, origin: Origin | None = None) -> Outgoing:
-    """Return the message for the store. Raises `Rejected` for a unique one, whose answer only the broker knows."""
-    if message.unique is not None:
-        why = "a unique message cannot go through the outbox: publish it outside of the transaction"
+def row_of(message: Outgoing, broker: str, origin: Origin | None = None, waiting: bool = False) -> Outgoing:
+    """Return the message for the store. `waiting`: the row gets its delay and its unique key; see `waiting`. Otherwise
+    raises `Rejected` for a unique one, whose answer only the broker knows."""
+    if message.unique is not None and not waiting:
+        why = "a unique message cannot go through the outbox: set `store`, or publish it outside of the transaction"
         raise Rejected(why, name=message.name, message_id=message.message_id)
-    tombstone = message.body is TOMBSTONE
-    if message.delay or message.priority or tombstone or not message.kept:
-        at = time.time() if message.delay else 0.0
-        options = msgspec.json.encode(_Options(message.delay, message.priority, tombstone, message.kept, at, origin))
+    tombstone, delay = message.body is TOMBSTONE, 0.0 if waiting else message.delay
+    if waiting or delay or message.priority or tombstone or not message.kept or message.is_reply:
+        at, identity = time.time() if delay else 0.0, message.message_id if waiting else None
+        unique = None if message.unique is None else (message.unique.key, message.unique.if_waiting == "replace")
+        options = msgspec.json.encode(
+            _Options(delay, message.priority, tombstone, message.kept, at, origin, identity, unique, message.is_reply)
+        )
     else:
         options = _usual(origin)
     pairs = (*message.headers.pairs, (_NAME, message.name.encode("utf-8", "surrogateescape")), (_MORE, options))
@@ -145,27 +162,38 @@ def restored(row: Message | Outgoing) -> Outgoing:
     return Outgoing(
         name=name,
         body=TOMBSTONE if options.tombstone else row.body,
-        message_id=row.message_id,
+        message_id=options.id or row.message_id,
         key=row.key,
         headers=headers,
         delay=options.delay,
         priority=options.priority,
         kept=options.kept,
+        unique=options.unique and Unique(options.unique[0], "replace" if options.unique[1] else "keep"),
+        is_reply=options.reply,
     )
 
 
 class OutboxUnit(UnitOfWork):
-    """Stores messages for `broker`, in a transaction of the store, or each by itself."""
+    """Stores messages for `broker`, in a transaction of the store, or each by itself. The messages of one call have
+    one name and one delay."""
 
     publishes = True
 
     def __init__(
-        self, outbox: Outbox, store: UnitOfWork | Connection, broker: str, origin: Origin | None = None
+        self,
+        outbox: Outbox,
+        store: UnitOfWork | Connection,
+        broker: str,
+        origin: Origin | None = None,
+        waiting: Waiting | None = None,
     ) -> None:
+        self._waiting = waiting
         self._outbox, self._store, self._broker, self._origin = outbox, store, broker, origin
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `UnitOfWork.publish`."""
+        if self._waiting is not None and messages and self._waiting.takes(messages[0]):
+            return await self._waiting.publish(self._store, messages)
         rows = [row_of(message, self._broker, self._origin) for message in messages]
         if self._outbox.emit:
             return await Emitting.of(self._store).emit(rows, self._outbox.group)

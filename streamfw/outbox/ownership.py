@@ -37,9 +37,10 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
         """Return the report of messages that no running app sends."""
         place = repr(self.target) if self.target else "a broker that it does not configure"
         alias = self.target if self.target and not self.target.startswith("memory:///") else self.app
+        setting = " or the setting outbox_aliases" if part == "Outbox" else ""
         return (
             f"app {self.app!r} stored messages for {place}, and no running app sends them: start it, or if they are "
-            f"for this app's broker, use {part}(.., aliases=[{alias!r}])"
+            f"for this app's broker, use {part}(.., aliases=[{alias!r}]){setting}"
         )
 
 

@@ -19,7 +19,7 @@ from streamfw.brokerkit.signal import Signal
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import Component, RunningApp, UsingSubscriber
 from streamfw.declaration import Batch, Declaration
-from streamfw.errors import ArgumentError, BrokerError, Rejected
+from streamfw.errors import ArgumentError, BrokerError, Rejected, Unroutable
 from streamfw.message import Headers, Message, Outgoing
 from streamfw.middleware import Next
 from streamfw.outcome import DeadLetter, Outcome, Retry
@@ -187,6 +187,8 @@ class Relay(Component):
         for index, answer in enumerate(answers):
             if isinstance(answer, Rejected):
                 outcomes[places[index]], answers[index] = DeadLetter(f"{type(answer).__name__}: {answer}"), None
+            elif isinstance(answer, Unroutable) and messages[index].is_reply:  # the requester is gone
+                answers[index] = None
             elif answer is not None:
                 outcomes[places[index]] = Retry()
         self._refusals.note(messages, answers, self._outbox.backoff.max)

@@ -34,6 +34,7 @@ from streamfw.inbox.successes import noting_successes
 from streamfw.message import Message, MessageBatch, Outgoing
 from streamfw.middleware import Middleware, Next, NextPublish, PublishMiddleware
 from streamfw.outcome import Outcome
+from streamfw.store.naming import APP_STORE, store_named
 from streamfw.unit_of_work import CURRENT_UNIT, after_commit
 
 from .delays import Delays
@@ -82,7 +83,7 @@ class Tracked(Component):
     publishes, and as middleware of the subscriber that acknowledges. If several groups subscribe to a name, only one of
     them may have it.
 
-    - `store`: the broker of the app that stores the messages, on Postgres. Both apps need it.
+    - `store`: the database that stores the messages (default: the app's `store`, or ``default``). Both apps need it.
     - `names`: the names to track.
     - `again`: seconds after which a message is published again, while nobody has acknowledged it. It must be longer
       than a message usually waits.
@@ -98,7 +99,7 @@ class Tracked(Component):
 
     def __init__(
         self,
-        store: str = "default",
+        store: str = APP_STORE,
         names: Collection[str] = (),
         *,
         again: float = 60.0,
@@ -106,6 +107,7 @@ class Tracked(Component):
         aliases: Sequence[str] = (),
     ) -> None:
         self._store, self._names, self._again, self._in_memory = store, frozenset(names), again, in_memory
+        self._given_store = store
         self._targets: dict[str, _Target] = {}
         self._aliases, self._app_name = aliases, UNNAMED
         self._outboxes: Collection[str] = ()
@@ -123,6 +125,10 @@ class Tracked(Component):
         """The name of the broker that stores the messages."""
         return self._store
 
+    def use_store(self, store: str | None) -> None:
+        """Note the store of the app. Called at build."""
+        self._store = store_named(self._given_store, store)
+
     def attach(self, app_name: str, outboxes: Collection[str]) -> None:
         """Note the app that publishes, and the store of its outbox. Called at build."""
         self._app_name, self._outboxes = app_name, outboxes
@@ -131,11 +137,14 @@ class Tracked(Component):
 
     def check(self, use: ComponentUse) -> Iterable[str]:
         """See `Component.check`."""
-        broker = use.brokers.get(self._store)
-        if broker is None:
+        given: object = self._store
+        if not isinstance(given, str):
+            yield "its first argument is the name of the store: write Tracked(names=['orders'])"
+        elif (broker := use.brokers.get(self._store)) is None:
             yield f"{no_broker(self._store)} that could store the messages"
         elif not broker.offers(TrackedStore):
-            yield f"broker {self._store!r} cannot store the messages: name one on Postgres, as in Tracked('db', [..])"
+            how = "set the app's `store`, or name a database: Tracked('db', [..])"
+            yield f"broker {self._store!r} cannot store the messages: {how}"
         if self._again < 1:
             yield f"again={self._again!r}: at least 1 second is needed"
         if use.publishes and not self._names:

@@ -33,6 +33,7 @@ from streamfw.errors import (
     Rejected,
     TooLarge,
     Unavailable,
+    Unsupported,
 )
 from streamfw.message import (
     CONTENT_TYPE,
@@ -51,11 +52,14 @@ from streamfw.message import (
 from streamfw.middleware import NextPublish, PublishMiddleware, compose
 from streamfw.outbox.outbox import Outbox, OutboxUnit
 from streamfw.outbox.ownership import Origin
+from streamfw.outbox.waiting import Waiting
 from streamfw.runtime.reachability import Reachability
 from streamfw.runtime.slot import SLOT
+from streamfw.store.naming import SET_STORE
 from streamfw.tables.options import needs_column
 from streamfw.tables.publishing import ROWS, check_message, fields_of, rejected
 from streamfw.tables.routes import TableRoutes
+from streamfw.unique import UniqueMessages
 from streamfw.unit_of_work import CURRENT_UNIT
 
 from .sizes import LONGEST, check_sizes
@@ -78,7 +82,7 @@ class PublishOptions(TypedDict, total=False):
     - `correlation_id`, `reply_to`: stored as headers.
     - `priority`: smaller ones come first.
     - `using`: a database connection whose open transaction the message becomes a part of. Subscribers see it after the
-      commit, or never. Only for a database, or with an outbox.
+      commit, or never. Only for a database, or with a store or an outbox.
     """
 
     key: str | None
@@ -198,6 +202,7 @@ class PublishPath:
     - `published`, `refused`: counts of accepted and refused messages.
     - `reachability`: shared with the broker's subscribers.
     - `outbox`: stores messages which are published in a transaction of its store. `origin` goes with them.
+    - `waiting`: keeps delayed and unique messages in the app's store.
     - `may_be_away`: a store takes messages for this broker, so the app starts without it.
     - `timed`: a subscriber of the app has a timeout, so the time of a publish matters.
     - `routes`: the broker's routes to tables, if it has any.
@@ -221,6 +226,7 @@ class PublishPath:
         self._outbox, self._has_unique = outbox, unique
         self._stores_all = outbox is not None and outbox.always
         self.origin: Origin | None = None
+        self.waiting: Waiting | None = None
         self.routes: TableRoutes | None = None
         self.may_be_away = self._stores_all
         self.timed = False
@@ -275,10 +281,10 @@ class PublishPath:
             option = capabilities.priorities_option
             how = "" if option is None else f"; its option {option}= (brokers.{self.broker}.{option}) gives them"
             why = f"priority={message.priority}: {broker} has no priorities{how}"
-        elif message.delay and capabilities.delay is None:
-            why = f"delay={message.delay:g}: {broker} has no delayed publishing"
-        elif message.unique is not None and not self._has_unique:
-            why = f"unique_key={message.unique.key!r}: {broker} has no unique messages"
+        elif message.delay and capabilities.delay is None and self.waiting is None:
+            why = f"delay={message.delay:g}: {broker} has no delayed publishing{SET_STORE}"
+        elif message.unique is not None and not self._has_unique and self.waiting is None:
+            why = f"unique_key={message.unique.key!r}: {broker} has no unique messages{SET_STORE}"
         elif message.body is TOMBSTONE:
             if not capabilities.tombstones:
                 why = f"a tombstone: {broker} keeps no keys that it could delete"
@@ -306,7 +312,7 @@ class PublishPath:
             if self._checks_late and (message.priority or message.delay or message.body is TOMBSTONE or self.routes):
                 self._check(message)
             in_unit = self._transactions and CURRENT_UNIT.get(None) is not None
-            if message.using is not None or in_unit or self.may_be_away:
+            if message.using is not None or in_unit or self.may_be_away or message.delay or message.unique:
                 target = self._target(message)
             else:  # the same for the most common case
                 target = self._connection(self.broker)
@@ -441,13 +447,18 @@ class PublishPath:
         connection = self._reached()
         unit = CURRENT_UNIT.get(None) if self._transactions and not message.at_once else None
         if unit is not None and connection is not None and unit.belongs_to(connection):
+            if (message.delay and self._capabilities.delay is None) or (message.unique and not self._has_unique):
+                why = f"it would wait in the store, outside of the transaction of broker {self.broker!r}"
+                raise Rejected(f"{why}: write transactional=True", name=message.name, message_id=message.message_id)
             return unit
-        if self._outbox is not None and not message.at_once:
+        waits = self.waiting is not None and self.waiting.takes(message)
+        if self._outbox is not None and (waits or not message.at_once):
             store = self._connection(self._outbox.store)
             if unit is not None and unit.belongs_to(store):
-                return OutboxUnit(self._outbox, unit, self.broker, self.origin)
-            if self._stores_all and message.unique is None:  # only the broker can answer a unique message
-                return OutboxUnit(self._outbox, store, self.broker, self.origin)
+                return OutboxUnit(self._outbox, unit, self.broker, self.origin, self.waiting)
+            # A broker with unique messages knows better whether one that is due still waits.
+            if (waits and (message.delay or not self._has_unique)) or (self._stores_all and message.unique is None):
+                return OutboxUnit(self._outbox, store, self.broker, self.origin, self.waiting)
         return _Away(self.connected) if connection is None or self.reachability.arrival is not None else connection
 
     def _reached(self) -> Connection | None:
@@ -473,6 +484,29 @@ class PublishPath:
             self.reachability.publish_failed(error)
         if not failed and self.reachability.refusal is not None:
             self.reachability.publish_worked()
+
+    async def change(self, name: str, delay: float | None, message_id: str | None, unique_key: str | None) -> bool:
+        """Cancel a waiting message, or give it a new `delay`. See `App.cancel`."""
+        if (message_id is None) == (unique_key is None):
+            raise ValueError("which message? Give message_id= or unique_key=")
+        if self.routes is not None and (table := self.routes.table_of(name)) is not None:
+            raise Unsupported(f"the messages of {name!r} are rows of table {table.table!r}: change them with SQL")
+
+        def method(connection: Connection) -> Callable[..., Awaitable[bool]]:
+            messages = UniqueMessages.of(connection)
+            return messages.cancel if delay is None else partial(messages.reschedule, delay=delay)
+
+        if self.waiting is None and not self._has_unique:
+            await self.connected()
+            raise Unsupported(f"broker {self.broker!r} cannot cancel or reschedule its messages{SET_STORE}")
+        found = False
+        if self.waiting is not None:
+            found = await self.waiting.change(
+                method(self._connection(self.waiting.store)), name, message_id, unique_key
+            )
+        if self._has_unique:
+            found |= await method(await self.connected())(name, message_id=message_id, unique_key=unique_key)
+        return found
 
     async def request(
         self, name: str, payload: object, reply: type[R], timeout: float, **options: Unpack[PublishOptions]
@@ -501,6 +535,8 @@ class PublishPath:
         answers: list[PublishError | None] = [None] * len(messages)
         for message in messages if self._strict_names else ():
             message.kept = False
+        for message in () if self._has_unique else messages:
+            message.unique = None
         target = _Away(partial(self.connected, wait=False))
         for indices in _rounds(messages) if ordered else [range(len(messages))]:
             stopped = {messages[i].key for i, error in enumerate(answers) if error is not None and ordered}

@@ -5,21 +5,41 @@ from __future__ import annotations
 import math
 from collections import deque
 
+import msgspec
+
 from streamfw.limit import Limit
 
 __all__ = ["Gate"]
+
+
+class Lease(msgspec.Struct):
+    """The permits of one gate in a store.
+
+    - `permits`: those that the store counts for this process, since `renewed_at`. `wanted`: more, for waiting workers.
+    - `fresh`: one was granted or used since the last look for unused ones.
+    - `waits`: the last request has left it without any. `contended`: other processes were waiting then.
+    """
+
+    permits: int = 0
+    wanted: int = 1
+    renewed_at: float = -math.inf
+    fresh: bool = False
+    waits: bool = False
+    contended: bool = False
 
 
 class Gate:
     """One limit, of the whole subscriber or of one `key`. Times are those of the event loop.
 
     `count` is this process's share. For a stored rate, `reserved` handlers may begin until `reserved_until`, and the
-    store is not asked again before `refused_until`.
+    store is not asked again before `refused_until`. If the store also counts running handlers, `lease` has this
+    process's permits.
     """
 
-    __slots__ = ("_running", "begins", "count", "key", "limit", "refused_until", "reserved", "reserved_until")
+    __slots__ = ("_running", "begins", "count", "key", "lease", "limit", "refused_until", "reserved", "reserved_until")
 
-    def __init__(self, limit: Limit, key: str | None = None) -> None:
+    def __init__(self, limit: Limit, key: str | None = None, stored: bool = False) -> None:
+        self.lease = Lease() if stored and limit.per is None else None
         self.limit, self.count, self.key = limit, limit.count, key
         self._running = self.reserved = 0
         self.begins: deque[float] = deque()  # within the last `per` seconds
@@ -28,6 +48,8 @@ class Gate:
     def pause(self, now: float) -> float:
         """Return the seconds until another handler may begin. Infinite: when one has ended, or with more permits."""
         if self.used(now) < self.count:
+            if self.lease is not None and not self.needs_reservation(now):
+                return 0.0
             return max(0.0, self.refused_until - now)
         if self.limit.per is None or not self.count:
             return math.inf
@@ -35,12 +57,16 @@ class Gate:
 
     def needs_reservation(self, now: float) -> bool:
         """Return whether the store must be asked before a handler begins."""
+        if self.lease is not None:
+            return self._running >= self.lease.permits or now >= self.reserved_until
         return not (self.reserved and now < self.reserved_until) and self.limit.is_shared_rate
 
     def begin(self, now: float) -> None:
         """Note that a handler begins."""
         if self.limit.per is None:
             self._running += 1
+            if self.lease is not None:
+                self.lease.fresh = True
         else:
             self.begins.append(now)
             self.reserved = max(0, self.reserved - 1)

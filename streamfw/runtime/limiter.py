@@ -7,7 +7,7 @@ Theory of operation
     its gates at the moment it begins, so a wait for one limit uses up nothing of another.
 
     If a limit holds over several processes, the source says how many permits this one has (`Permits`). Rates
-    are also stored (`Reservations`).
+    are also stored (`Reservations`), and so are the kinds of limits that the source cannot divide.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ import asyncio
 import math
 import time
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import chain, islice
 from typing import Any
 
 from streamfw.broker import Delivery, Subscription
 from streamfw.brokerkit.signal import Signal
-from streamfw.limit import Limit
+from streamfw.limit import Limit, LimitKind
 from streamfw.middleware import Call
 from streamfw.outcome import NotYet
 
@@ -46,8 +46,8 @@ class _Key:
 
     __slots__ = ("away_until", "begun_at", "called", "gates", "parked", "timer")
 
-    def __init__(self, name: str, limits: Iterable[Limit]) -> None:
-        self.gates = [Gate(limit, name) for limit in limits]
+    def __init__(self, name: str, limits: Iterable[Limit], in_store: Collection[LimitKind]) -> None:
+        self.gates = [Gate(limit, name, limit.kind in in_store) for limit in limits]
         self.parked: OrderedDict[int, Delivery] = OrderedDict()
         self.called: Delivery | None = None
         self.timer: asyncio.TimerHandle | None = None
@@ -55,16 +55,19 @@ class _Key:
 
 
 class Limiter:
-    """The limits of one subscriber, also over a pause. It is the `Permits` of its source."""
+    """The limits of one subscriber, also over a pause. It is the `Permits` of its source, except for the kinds
+    `in_store`, which `reservations` alone keeps."""
 
-    def __init__(self, limits: Sequence[Limit], reservations: Reservations | None = None) -> None:
-        limits = _strictest(limits)
+    def __init__(
+        self, limits: Sequence[Limit], reservations: Reservations | None = None, in_store: Collection[LimitKind] = ()
+    ) -> None:
+        limits, self._in_store = _strictest(limits), in_store
         self._of_keys = [limit for limit in limits if limit.by == "key"]
-        self._gates = [Gate(limit) for limit in limits if limit.by is None]
+        self._gates = [Gate(limit, None, limit.kind in in_store) for limit in limits if limit.by is None]
         counts = [limit.count for limit in limits if limit.kind == "group"]
-        self.total = min(counts) if counts else None
-        self.by_key = any(limit.kind == "key" for limit in limits)
-        self._reservations = reservations if any(limit.is_shared_rate for limit in limits) else None
+        self.total = min(counts) if counts and "group" not in in_store else None
+        self.by_key = "key" not in in_store and any(limit.kind == "key" for limit in limits)
+        self._reservations = reservations if in_store or any(limit.is_shared_rate for limit in limits) else None
         self._stored: Reservations | None = None  # the same, if it has a store
         self._resume: Callable[[Delivery], bool] = lambda message: False
         self._upcoming: Callable[[], Iterable[Delivery]] = tuple
@@ -81,7 +84,8 @@ class Limiter:
     async def connect(self, subscription: Subscription) -> None:
         """Find the store of the rates. Raises `BrokerError`."""
         if self._reservations is not None:
-            self._stored = self._reservations if await self._reservations.open(subscription) else None
+            found = await self._reservations.open(subscription, needed=bool(self._in_store))
+            self._stored = self._reservations if found else None
 
     def open(self, resume: Callable[[Delivery], bool], upcoming: Callable[[], Iterable[Delivery]] = tuple) -> None:
         """Begin. `resume` continues with a message that waits. It returns False if the message is gone. `upcoming`
@@ -240,7 +244,7 @@ class Limiter:
             if len(self._keys) >= self._many:
                 self._keys = {name: one for name, one in self._keys.items() if _is_used(one, now)}
                 self._many = _MANY + 2 * len(self._keys)
-            key = self._keys[message.key] = _Key(message.key, self._of_keys)
+            key = self._keys[message.key] = _Key(message.key, self._of_keys, self._in_store)
         return key
 
     def _call_next(self, key: _Key) -> None:
@@ -268,6 +272,9 @@ class Limiter:
         sure = 1 if self._gates else len(self._line)
         likely = sum(begun > now - _SOON for begun in self._recent)
         gates = list(self._gates)
+        for gate in gates:
+            if gate.lease is not None:
+                gate.lease.wanted = len(self._line)
         for place, message in enumerate(islice(chain(self._line.values(), self._upcoming()), sure + likely)):
             if (key := self._key_of(message, now)) is not None and _pause(key.gates, now) <= 0:
                 gates += [gate for gate in key.gates if place < sure or _is_cheap(gate.limit)]
@@ -285,7 +292,9 @@ def _timed_pause(gates: Sequence[Gate], now: float) -> float:
 
 
 def _is_used(key: _Key, now: float) -> bool:
-    return bool(key.parked) or any(gate.used(now) or gate.reserved_until > now for gate in key.gates)
+    return bool(key.parked) or any(
+        gate.used(now) or gate.reserved_until > now or (gate.lease and gate.lease.permits) for gate in key.gates
+    )
 
 
 def _is_cheap(limit: Limit) -> bool:

@@ -8,6 +8,10 @@ Theory of operation
 
     A reservation is valid for a short time from before its request, and counts for others until a period after that.
     Its size doubles while it is used up in time, up to a tenth of the rate, which is the most that a kill can waste.
+
+    The permits of a limit without `per` are stored in the same way: a running handler counts for `LEASE` seconds, and
+    is renewed. Unused permits go back within two ticks. A process that gets none notes in a second entry that it waits.
+    One that has had permits and sees such an entry leaves out one request, so that the processes take turns.
 """
 
 from __future__ import annotations
@@ -23,9 +27,9 @@ from streamfw.broker import Connection, Subscription
 from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerRefused, Unsupported
-from streamfw.limit import RateClaim, Rates, RateStore
+from streamfw.limit import RateClaim, RateGrant, Rates, RateStore
 
-from .gate import Gate
+from .gate import Gate, Lease
 
 __all__ = ["MOST", "Reservations"]
 
@@ -34,6 +38,9 @@ MOST = 500  # gates in one request
 _VALID = 1.0  # seconds in which a reservation can be used, unless the store is slow
 _ASK_AGAIN = 5.0  # seconds after a refusal at most, because others may give reservations back
 _AFTER_ERROR = 0.5  # seconds
+LEASE = 15.0  # seconds until the permits of a killed process are free
+_TICK = 0.05  # seconds between two looks for permits to give back or to renew
+_POLL = 0.2  # seconds until a process without a permit asks again
 _STEPS = 16  # entries that describe the begins of one period
 
 
@@ -46,14 +53,18 @@ class Reservations:
         self._rates: Rates | None = None
         self._request: asyncio.Task[None] | None = None
         self._valid = _VALID
+        self._leased: dict[Gate, Lease] = {}
+        self._timer: asyncio.TimerHandle | None = None
         self.trouble = Trouble(logger, f"{where}: storing its rate")
 
-    async def open(self, subscription: Subscription) -> bool:
-        """Connect to the store. Warn and return False if there is none. Raises a transient `BrokerError`."""
+    async def open(self, subscription: Subscription, needed: bool = False) -> bool:
+        """Connect to the store. Warn and return False if there is none, unless it is `needed`. Raises `BrokerError`."""
         self._scope = _digest(subscription.name, subscription.group)
         try:
             self._rates = await RateStore.of(self._store()).rates()
         except (Unsupported, BrokerRefused) as error:
+            if needed:
+                raise
             text = "%s: its rate is not stored, and starts anew after a restart or when another process takes over: %s"
             logger.warning(text, self._where, error)
             self._rates = None
@@ -63,11 +74,36 @@ class Reservations:
         """Reserve for `gates` in the background, unless a request runs. Then call `answered`."""
         if self._request is None or self._request.done():
             self._request = asyncio.create_task(self._try(gates), name="streamfw rates")
-            self._request.add_done_callback(lambda _: answered())
+            self._request.add_done_callback(lambda _: self._ended(answered))
+
+    def _ended(self, answered: Callable[[], None]) -> None:
+        if self._leased and self._timer is None and self._request is not None:
+            self._timer = asyncio.get_running_loop().call_later(_TICK, self._tick, answered)
+        answered()
+
+    def _tick(self, answered: Callable[[], None]) -> None:
+        now, self._timer = asyncio.get_running_loop().time(), None
+        if self._due(now):
+            self.request(tuple, answered)
+        elif self._leased:
+            self._timer = asyncio.get_running_loop().call_later(_TICK, self._tick, answered)
+        for gate, lease in self._leased.items():
+            lease.fresh = lease.fresh and gate.used(now) >= lease.permits
+
+    def _due(self, now: float) -> list[Gate]:
+        """Return the gates whose permits must be renewed, or are not in use."""
+        return [
+            gate
+            for gate, lease in self._leased.items()
+            if now > lease.renewed_at + LEASE / 5
+            or (lease.permits > gate.used(now) and not (lease.fresh and now < gate.reserved_until))
+        ]
 
     async def _try(self, gates: Callable[[], Sequence[Gate]]) -> None:
         try:
-            await self._exchange(gates(), more=True)
+            wanted = gates()
+            due = [gate for gate in self._due(asyncio.get_running_loop().time()) if gate not in wanted]
+            await self._exchange(wanted, due[:MOST])
             self.trouble.worked()
         except Exception as error:  # no handler begins, and health tells why
             self.trouble.failed(error)
@@ -75,34 +111,71 @@ class Reservations:
 
     async def close(self, gates: Iterable[Gate]) -> None:
         """Give unused reservations back. Raises `BrokerError`."""
-        if self._request is not None:
+        request, self._request = self._request, None
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if request is not None:
             try:
-                await asyncio.wait([self._request])
+                await asyncio.wait([request])
             finally:
-                await ended([self._request])
-                self._request = None
+                await ended([request])
         now = asyncio.get_running_loop().time()
-        held = [gate for gate in gates if gate.reserved or gate.reserved_until > now]
+        held = [gate for gate in gates if gate.reserved or gate.reserved_until > now or gate in self._leased]
         for first in range(0, len(held), MOST):
-            await self._exchange(held[first : first + MOST], more=False)
+            await self._exchange((), held[first : first + MOST])
 
-    async def _exchange(self, gates: Sequence[Gate], more: bool) -> None:
-        if self._rates is None or not gates:
+    async def _exchange(self, wanted: Sequence[Gate], others: Sequence[Gate]) -> None:
+        """Store what these gates use, and reserve more for the `wanted` ones."""
+        if self._rates is None or not (wanted or others):
             return
         clock = asyncio.get_running_loop().time
         sent = clock()
-        claims = [self._claim(gate, sent, more) for gate in gates]
-        for gate in gates:
+        gates = [(gate, True) for gate in wanted] + [(gate, False) for gate in others]
+        claims = [self._claims(gate, sent, more) for gate, more in gates]
+        for gate, _ in gates:
             gate.reserved, gate.reserved_until = 0, -math.inf
-        grants = await self._rates.reserve(self._scope, self._member, claims)
+        grants = iter(await self._rates.reserve(self._scope, self._member, [one for own in claims for one in own]))
         now = clock()
-        for gate, grant in zip(gates, grants, strict=True):
-            if grant.count:
+        for (gate, more), own in zip(gates, claims, strict=True):
+            grant, *waiting = (next(grants) for _ in own)
+            if gate.lease is not None:
+                self._note_permits(gate, gate.lease, own[0], grant, sent, now, more)
+                gate.lease.contended = any(one.pause > 0 for one in waiting)
+            elif grant.count:
                 gate.reserved, gate.reserved_until = grant.count, sent + self._valid
             elif more:
-                own = gate.begins[0] + (gate.limit.per or 0) if gate.begins else math.inf
-                gate.refused_until = min(now + grant.pause, now + _ASK_AGAIN, own)
+                freed = gate.begins[0] + (gate.limit.per or 0) if gate.begins else math.inf
+                gate.refused_until = min(now + grant.pause, now + _ASK_AGAIN, freed)
         self._valid = max(_VALID, 3 * (now - sent))
+
+    def _note_permits(
+        self, gate: Gate, lease: Lease, claim: RateClaim, grant: RateGrant, sent: float, now: float, more: bool
+    ) -> None:
+        lease.permits, lease.renewed_at, lease.fresh = sum(claim.counts) + grant.count, sent, True
+        usable = bool(claim.wanted and lease.permits)  # otherwise waiting processes get those that handlers free
+        if usable:
+            gate.reserved_until = sent + self._valid
+        lease.waits = not usable if more else lease.waits
+        if more and not grant.count:
+            gate.refused_until = now + (_POLL if claim.wanted else 1.5 * _POLL)
+        if lease.permits:
+            self._leased[gate] = lease
+        else:
+            self._leased.pop(gate, None)
+
+    def _claims(self, gate: Gate, now: float, more: bool) -> list[RateClaim]:
+        """Return the claim of a gate. For permits that may be contended, a second one tells of waiting processes."""
+        if (lease := gate.lease) is None:
+            return [self._claim(gate, now, more)]
+        name, used = _digest(self._scope, "running", gate.key), gate.used(now)
+        wanted = lease.wanted if more and (lease.waits or not lease.contended) else 0
+        room, lasts = gate.limit.count - used, self._valid + LEASE
+        claims = [RateClaim(name=name, room=int(room), wanted=wanted, lasts=lasts, counts=[used], seconds=[LEASE])]
+        if lease.waits or (lease.permits and (more or used)):
+            counts, seconds = [int(more and lease.waits)], [3 * _POLL]
+            claims.append(RateClaim(name=f"{name}-", room=0, wanted=0, lasts=0.0, counts=counts, seconds=seconds))
+        return claims
 
     def _claim(self, gate: Gate, now: float, more: bool) -> RateClaim:
         limit, used, per = gate.limit, gate.used(now), float(gate.limit.per or 0)

@@ -9,7 +9,7 @@ from functools import cache
 from typing import Any, TypeAlias
 
 from streamfw.broker import Source, UnitOfWork
-from streamfw.errors import BrokerError, PartialFailure, SettleError
+from streamfw.errors import BrokerError, BrokerRefused, PartialFailure, SettleError
 from streamfw.middleware import Call
 from streamfw.observe.logs import about
 from streamfw.outcome import ACK, RELEASE, SETTLED, Ack, NotBegun, Outcome, as_outcome
@@ -124,7 +124,9 @@ def in_transaction(
                     raise
                 logger.debug("a transaction is repeated after a conflict", extra=about(deliveries[0]))
                 return RELEASE
-            if error is failure or shared or not isinstance(error, BrokerError) or not error.transient:
+            if error is failure or shared or not isinstance(error, BrokerError):
+                raise
+            if not error.transient or isinstance(error, BrokerRefused):  # an unknown refusal is both
                 raise
             first = deliveries[0]
             identity = one_line(first.message_id)

@@ -38,7 +38,7 @@ def every(
       ``"skip"`` none, and ``"all"`` each, at most the last thousand.
     - `overlap`: ``"skip"`` leaves a firing out while an earlier one waits, runs or is retried.
     - `name`: identifies the schedule in its app instead of the function's name, so that the function can be renamed.
-    - `broker`: the broker that stores the schedule. Postgres and memory can.
+    - `broker`: the database that keeps the schedule (default: the app's `store`, or ``default``).
     """
     if without_unit or any(isinstance(number, str | timedelta) for number in (days, hours, minutes, seconds)):
         raise TypeError("@every takes a number with its unit: @every(seconds=60), or minutes=, hours=, days=")

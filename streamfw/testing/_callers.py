@@ -76,7 +76,7 @@ class CallerPublishes:
                 had = partial(call.reached, message)
                 if message.message_id in stored or any(map(had, self._watched)):
                     call.messages.remove(message)
-                    self._records.messages.append((call.broker, message))
+                    self._records.note(call.broker, message)
                     self._expected.committed(call.broker, message, call.at, had)
                     found = True
         return found

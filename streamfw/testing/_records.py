@@ -16,6 +16,7 @@ from streamfw.errors import PartialFailure, PublishError
 from streamfw.memory.broker import MemoryConnection
 from streamfw.message import ORIGIN_GROUP, Message, MessageBatch, Outgoing
 from streamfw.middleware import Call
+from streamfw.outbox.outbox import queue_of, restored, waits
 from streamfw.outbox.store import Emitting
 from streamfw.outcome import ACK, SETTLED, Ack, Outcome, Policy, Release
 from streamfw.store.transactions import Transactions
@@ -238,6 +239,7 @@ class Outbox:
     ) -> None:
         self.messages: list[tuple[str, Outgoing]] = []
         self.under_way = 0
+        self._stored: set[tuple[str, str, str]] = set()
         self._sending, self._refused, self._asides = sending, refused, asides
 
     def watch(self, broker: str, connection: Connection) -> None:
@@ -328,7 +330,18 @@ class Outbox:
         if not accepted:
             self._refused(broker, message)
         elif (broker, message.name) not in self._asides or message.headers.raw(ORIGIN_GROUP) is None:
-            self.messages.append((broker, message))
+            self.note(broker, message)
+
+    def note(self, broker: str, message: Outgoing) -> None:
+        """Record an accepted message. One that waits in a store counts as published now, and not when it is relayed."""
+        if waits(message):
+            row, message = message, restored(message)
+            message.delay, broker = row.delay, row.name.removeprefix(queue_of("")).partition(".to-")[0]
+            self._stored.add((broker, message.name, message.message_id))
+        elif (identity := (broker, message.name, message.message_id)) in self._stored:
+            self._stored.remove(identity)
+            return
+        self.messages.append((broker, message))
 
 
 def deliveries_of(slot_message: object) -> Sequence[Delivery | Message]:
