@@ -145,10 +145,12 @@ def certificate_alert(error: BaseException | None) -> str | None:
     return None
 
 
-def current_tls(ca: str | None, cert: str | None, key: str | None) -> ssl.SSLContext:
+def current_tls(
+    ca: str | None, cert: str | None, key: str | None, *, verify: bool = True, check_hostname: bool = True
+) -> ssl.SSLContext:
     """Return `tls_context` of the files as they are now. Raises `SecretUnavailable`, for example between the
     replacement of a certificate and that of its key."""
     try:
-        return tls_context(ca, cert, key)
+        return tls_context(ca, cert, key, verify=verify, check_hostname=check_hostname)
     except (ValueError, OSError) as error:
         raise SecretUnavailable(str(error)) from None

@@ -35,15 +35,26 @@ class BrokerOptions(msgspec.Struct, frozen=True, kw_only=True):
         return [(name, "***" if name == "password" else value) for name, value in given if value is not None]
 
 
+def _is_password(option: str) -> bool:
+    return option.endswith("password")
+
+
 class OptionReader:
     """Reads the options of a broker, which are the fields of `settings`, from text and from arguments.
 
     `hidden`: fields that are no options. `elsewhere`: fields that are set in another way, and which one.
+    `aliases`: the names that options have in the URLs of other clients.
     """
 
     def __init__(
-        self, settings: type[BrokerOptions], *, hidden: Collection[str] = (), elsewhere: Mapping[str, str] | None = None
+        self,
+        settings: type[BrokerOptions],
+        *,
+        hidden: Collection[str] = (),
+        elsewhere: Mapping[str, str] | None = None,
+        aliases: Mapping[str, str] | None = None,
     ) -> None:
+        self._aliases = aliases or {}
         fields = msgspec.structs.fields(settings)
         self._elsewhere = elsewhere or {}
         self.names = tuple(field.name for field in fields if field.name not in (*hidden, *self._elsewhere))
@@ -57,9 +68,10 @@ class OptionReader:
             name, _, value = part.partition("=")
             if not part:
                 continue
-            if "password" in found and name not in self.names:
+            name = self._aliases.get(name, name)
+            if any(map(_is_password, found)) and name not in self.names:
                 raise ValueError("url: has an unknown option, or an '&' in its password, which is written %26")
-            if name != "password" and any(map(self._is_option, re.findall(r"[?; ]([\w.]+)=", value))):
+            if not _is_password(name) and any(map(self._is_option, re.findall(r"[?; ]([\w.]+)=", value))):
                 raise ValueError(f"url: the option behind {name!r} must follow after '&'")
             if name in found:
                 mistakes.append(f"url: option {name!r} stands in it twice")
@@ -89,12 +101,12 @@ class OptionReader:
             raise ValueError(f"unknown option {name!r}{near(name, self.names)}")
         if not strict and isinstance(value, str):
             value = spelt_for(self._types[name], value)
-        if name == "password" and callable(value):
+        if _is_password(name) and callable(value):
             return value
         try:
-            return msgspec.convert(value, str if name == "password" else self._types[name], strict=strict)
+            return msgspec.convert(value, str if _is_password(name) else self._types[name], strict=strict)
         except msgspec.ValidationError as error:
-            shown = "" if name == "password" else f"={value!r}"
+            shown = "" if _is_password(name) else f"={value!r}"
             named = choices_of(self._types[name])
             needed = f"one of {', '.join(named)} is needed" if named else str(error)
             raise ValueError(f"{name}{shown}: {needed}") from None
@@ -110,6 +122,7 @@ class UrlReader:
     - `form`: what a URL looks like, for errors.
     - `hosts`: the field that only the hosts of the URL can set.
     - `path`: the option that stands between the hosts and "?", if there is one.
+    - `aliases`: see `OptionReader`.
     """
 
     def __init__(
@@ -121,8 +134,10 @@ class UrlReader:
         form: str,
         hosts: str = "hosts",
         path: str | None = None,
+        aliases: Mapping[str, str] | None = None,
     ) -> None:
-        self._options = OptionReader(settings, hidden=(hosts,), elsewhere={"tls": f"write {secure}:// in the URL"})
+        elsewhere = {"tls": f"write {secure}:// in the URL"}
+        self._options = OptionReader(settings, hidden=(hosts,), elsewhere=elsewhere, aliases=aliases)
         self._ports = ports
         self._secure = f"{secure}://"
         self._form = f"{form} is needed"
@@ -218,11 +233,13 @@ def tls_mistakes(settings: Any, secure: str) -> Iterable[str]:
             yield f"{name}={getattr(settings, name)!r} without {other}=: our certificate and its key come together"
 
 
-def tls_context(ca: str | None, cert: str | None, key: str | None) -> ssl.SSLContext:
+def tls_context(
+    ca: str | None, cert: str | None, key: str | None, *, verify: bool = True, check_hostname: bool = True
+) -> ssl.SSLContext:
     """Return the TLS context for these PEM files: trusted certificates (None: the system's), our certificate, and its
-    key. The server's certificate and name are verified."""
+    key. `verify` and `check_hostname` say whether the server's certificate and its name are verified."""
     files = (("ca", ca), ("cert", cert), ("key", key))
-    return _context(*(path and (path, _changed(option, path)) for option, path in files))
+    return _context(verify, check_hostname, *(path and (path, _changed(option, path)) for option, path in files))
 
 
 def _changed(option: str, path: str) -> bytes:
@@ -238,12 +255,17 @@ _File: TypeAlias = "tuple[str, bytes] | None"
 
 
 @lru_cache(maxsize=16)
-def _context(ca: _File, cert: _File, key: _File) -> ssl.SSLContext:
+def _context(verify: bool, check_hostname: bool, ca: _File, cert: _File, key: _File) -> ssl.SSLContext:
     """Created once per set of files."""
     try:
         context = ssl.create_default_context(cafile=ca[0] if ca else None)
     except ssl.SSLError as error:
         raise ValueError(f"ca={ca and ca[0]!r}: holds no certificates in PEM: {error.reason or error}") from None
+    if ca:  # Python 3.13 sets this flag, which refuses many private authorities
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    context.check_hostname = verify and check_hostname
+    if not verify:
+        context.verify_mode = ssl.CERT_NONE
     if cert and key:
         try:
             # Without a password, OpenSSL would ask in the terminal.
