@@ -1,8 +1,7 @@
-"""Redis broker for streamfw: ``redis://user:password@host/0`` and ``rediss://``."""
+"""Redis and Valkey broker for streamfw: ``redis://user:password@host/0``."""
 
 try:
     import hiredis  # noqa: F401 - only to name the extra if it is missing
-    import redis  # noqa: F401
 except ImportError as error:
     raise ImportError("streamfw_redis needs redis[hiredis]: pip install 'streamfw[redis]'", name="redis") from error
 

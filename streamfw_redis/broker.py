@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from urllib.parse import quote
 
 import msgspec
 
@@ -20,9 +21,9 @@ __all__ = ["RedisBroker"]
 class RedisBroker(Broker):
     """Redis 7.0 or later, outside of a cluster. A plain name is a stream, and a `Channel` is Pub/Sub.
 
-    `url` is ``redis://user:password@host:port/db?option=value``, or ``rediss://`` for TLS. Options can also be given in
-    the URL's query. If an option is given both ways, the argument wins. Times are in seconds, sizes in bytes. Defaults
-    are in parentheses.
+    `url` is ``redis://user:password@host:port/db?option=value``, or ``rediss://`` for TLS, ``unix:///path`` for a
+    socket, or ``redis+sentinel://host:port,host:port/master_name/db``. Options can also be given in the URL's query. If
+    an option is given both ways, the argument wins. Times are in seconds, sizes in bytes. Defaults are in parentheses.
 
     - `db` (0): number of the database; better placed in the URL.
     - `username` (none): user name; better placed in the URL.
@@ -31,10 +32,17 @@ class RedisBroker(Broker):
     - `ca` (none): PEM file of the certificates to trust, instead of the system's.
     - `cert` (none): PEM file of the client's certificate; needs `key`.
     - `key` (none): PEM file of the client certificate's key.
+    - `ssl_cert_reqs` ("required"): ``none`` accepts any certificate, so a server in between can read everything.
+    - `ssl_check_hostname` (true): checks that the certificate has the server's name or address.
+    - `master_name` (none): name of the primary at the sentinels.
+    - `sentinel_username` (none): user name at the sentinels.
+    - `sentinel_password` (none): password of the sentinels, or a function that returns it. `password` is the primary's.
+    - `sentinel_password_file` (none): file with the password of the sentinels, read for each connection.
+    - `sentinel_tls` (none): whether the sentinels speak TLS, if they differ from the primary in that.
     - `connect_timeout` (10.0): time limit of connecting.
     - `command_timeout` (10.0): time limit of a command. After it, the connection counts as broken.
     - `lease` (30.0): time after which other processes take over the messages of a dead one. A live one renews it.
-    - `poll` (1.0): time between two looks for messages that other processes have delayed, given back or left behind.
+    - `poll` (1.0): time between two looks for messages that other processes have delayed or left behind.
       New messages arrive at once.
     - `trim` (true): removes the entries that every group has finished. Switch it off if clients without a group read
       the stream.
@@ -66,6 +74,13 @@ class RedisBroker(Broker):
         ca: str | None = None,
         cert: str | None = None,
         key: str | None = None,
+        ssl_cert_reqs: str | None = None,
+        ssl_check_hostname: bool | None = None,
+        master_name: str | None = None,
+        sentinel_username: str | None = None,
+        sentinel_password: Password | None = None,
+        sentinel_password_file: str | None = None,
+        sentinel_tls: bool | None = None,
         connect_timeout: float | None = None,
         command_timeout: float | None = None,
         lease: float | None = None,
@@ -96,7 +111,9 @@ class RedisBroker(Broker):
 
     def address(self) -> str:
         """See `Broker.address`."""
-        return address("redis", self._settings.hosts, str(self._settings.db))
+        s = self._settings
+        hosts = [(host if port else quote(host, safe=""), port) for host, port in s.hosts]
+        return address("redis", hosts, f"{quote(s.master_name, safe='')}/{s.db}" if s.master_name else str(s.db))
 
     def new_connection(self) -> Connection:
         """See `Broker.new_connection`."""

@@ -1,55 +1,47 @@
-"""Commands and scripts on a pool of redis-py's connections.
+"""Commands and scripts on a few connections, which all sources and the publisher share.
 
-redis-py's own client repeats commands after a broken connection, and does not tell whether a failed one was sent. A
-publisher and a settlement must know that. The pool has no limit, because each source and the publisher have a fixed
-number of commands under way.
+A command takes an idle connection, or opens one. When `_SHARED` are busy, it is sent behind the commands of the least
+busy one, so no caller waits for another caller's round trip. A command is never repeated: a publisher and a settlement
+must know whether a failed one was sent.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
-import ssl
-from collections.abc import Mapping
-from typing import Any, TypeAlias
+from collections.abc import Sequence
+from typing import Any, Final
 
-import hiredis
-from redis import exceptions
-from redis.asyncio.connection import Connection
+from hiredis import ReplyError
 
-from streamfw.brokerkit.secrets import current_tls
-from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw.brokerkit.cancellation import ended
+from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable, UnknownRefusal
 
-from .errors import Cut, NotWriting, answered, login_failure
+from .errors import Cut, NotWriting, Oversized, answered
+from .layout import LUA, SHARED_KEYS
+from .login import log_in, shown
+from .sentinel import Sentinels
 from .settings import Settings
+from .wire import Argument, Socket, pack
 
-__all__ = ["Argument", "Client", "Script", "Socket"]
+__all__ = ["Argument", "Client", "Script"]
 
-Argument: TypeAlias = bytes | str | int
+_SHARED: Final = 4  # connections; one more is for large arguments
+_LARGE: Final = 1_000_000  # bytes; proto-max-bulk-len and client-query-buffer-limit are at least 1 MiB
+_TOO_LONG: Final = "ERR Protocol error: invalid bulk length"
 
 
 class Script:
-    """A Lua script. The server refuses it as a whole if it takes no writes. One that `drains` a queue also runs when
-    the server has reached ``maxmemory``."""
+    """A Lua script, which begins with `layout.LUA`. The server refuses it as a whole if it takes no writes, unless its
+    `flags` are ``no-writes``. With ``allow-oom``, it runs at ``maxmemory``, so that queues can drain."""
 
-    def __init__(self, text: str, *, drains: bool = True) -> None:
-        self.text = f"#!lua{' flags=allow-oom' if drains else ''}\nlocal call, pcall = redis.call, redis.pcall\n{text}"
+    def __init__(self, text: str, *, flags: str = "allow-oom") -> None:
+        self.text = f"#!lua{f' flags={flags}' if flags else ''}\n{LUA}{text}"
         self.sha = hashlib.sha1(self.text.encode(), usedforsecurity=False).hexdigest()
 
 
-class Socket(Connection):
-    """A connection of redis-py with our TLS context."""
-
-    tls: ssl.SSLContext | None = None
-
-    def _connection_arguments(self) -> Mapping[str, object]:
-        return {"host": self.host, "port": self.port, "ssl": self.tls}
-
-    async def drop(self) -> None:
-        """Close at once. An orderly end would wait for a server that may be frozen."""
-        if self._writer is not None:
-            self._writer.transport.abort()
-        await self.disconnect(nowait=True)
+class _NoScript(NotWriting):
+    """The server does not know the script."""
 
 
 class Client:
@@ -57,91 +49,148 @@ class Client:
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
-        host, port = settings.hosts[0]
-        self.server = f"Redis at {host}:{port}"
-        self._idle: list[Socket] = []
+        self._sentinels = Sentinels(settings) if settings.master_name else None
+        self.server = f"Redis {settings.master_name!r}" if self._sentinels else f"Redis at {shown(settings.hosts[0])}"
+        self._sockets: dict[int, Socket] = {}
+        self._opening: dict[int, asyncio.Task[Socket | BrokerError]] = {}
+        self._large_turn = asyncio.Lock()
         self._was_in = self.closed = False
         self.locked_out: str | None = None
 
-    async def call(self, *command: Argument, wait: float = 0.0) -> Any:
-        """Return the server's answer. `wait`: seconds that the command blocks. Raises `BrokerError`, and `Cut` if the
-        command may have taken effect."""
+    async def run(self, script: Script, keys: Sequence[bytes], *arguments: Argument) -> Any:
+        """Run a script, like `call`. It may use only `keys` and `SHARED_KEYS`."""
+        rest = (len(keys) + len(SHARED_KEYS), *keys, *SHARED_KEYS, *arguments)
         try:
-            return await self._call(command, wait)
-        except exceptions.NoScriptError:
-            raise NotWriting(f"{self.server} has dropped a script") from None
+            return await self.call("EVALSHA", script.sha, *rest)
+        except _NoScript:
+            return await self.call("EVAL", script.text, *rest)
 
-    async def run(self, script: Script, keys: tuple[bytes, ...], *arguments: Argument) -> Any:
-        """Run a script, like `call`."""
-        try:
-            return await self._call(("EVALSHA", script.sha, len(keys), *keys, *arguments))
-        except exceptions.NoScriptError:
-            return await self.call("EVAL", script.text, len(keys), *keys, *arguments)
+    async def call(self, *command: Argument) -> Any:
+        """Return the server's answer. Raises `BrokerError`, and `Cut` if the command may have taken effect."""
+        packed = pack(command)
+        if len(packed) > _LARGE:
+            size = max((len(one) for one in command if isinstance(one, bytes)), default=0)
+            if size > _LARGE:
+                return await self._call_large(packed, size)
+        return await self.ask(await self.socket(), packed)
 
-    async def _call(self, command: tuple[Argument, ...], wait: float = 0.0) -> Any:
-        socket, reusable = await self._take(), False
+    async def ask(self, socket: Socket, packed: bytes, wait: float = 0.0) -> Any:
+        """Like `call`, on this connection. `wait`: seconds that the command blocks."""
         try:
-            async with asyncio.timeout(self._settings.command_timeout + wait):
-                # redis-py's own packing costs half a microsecond per argument.
-                packed = hiredis.pack_command(command)  # type: ignore[arg-type]  # its stub allows one element
-                await socket.send_packed_command(packed, check_health=False)
-                answer = await socket.read_response(disconnect_on_error=False)
-            reusable = True
-            return answer
-        except exceptions.NoScriptError:
-            reusable = True
-            raise
-        except (exceptions.ResponseError, exceptions.BusyLoadingError) as error:
-            # After a failover, a new connection may lead to the new primary.
-            reusable = error.status_code not in ("READONLY", "MASTERDOWN")
-            raise answered(error, self.server) from None
-        except (exceptions.RedisError, OSError) as error:
+            return await socket.ask(packed, self._settings.command_timeout + wait)
+        except ReplyError as error:
+            if str(error).startswith("NOSCRIPT"):
+                raise _NoScript(f"{self.server} has dropped a script") from None
+            failure = answered(error, self.server)
+            if str(error).startswith(("READONLY", "MASTERDOWN")):
+                for one in (socket, *self._sockets.values()):
+                    one.retire()  # after a failover, a new connection may lead to the new primary
+            elif isinstance(failure, Cut | UnknownRefusal):
+                socket.retire()
+            raise failure from None
+        except OSError as error:
             await self._drop_idle()  # they have probably broken too
-            why = str(error) or f"no answer within command_timeout={self._settings.command_timeout:g} s"
-            raise Cut(f"the connection to {self.server} broke: {why}") from None
-        finally:
-            if reusable and not self.closed:
-                self._idle.append(socket)
-            else:
-                await socket.drop()
+            option = " (command_timeout)" if isinstance(error, TimeoutError) else ""
+            raise Cut(f"the connection to {self.server} broke: {error}{option}") from None
 
-    async def _take(self) -> Socket:
-        self.check_open()
-        while self._idle:
-            socket = self._idle.pop()
+    async def _call_large(self, packed: bytes, size: int) -> Any:
+        """A server closes the connection of an argument that exceeds its limits, so no other command shares it."""
+        async with self._large_turn:
+            socket = await self._open(_SHARED)
             try:
-                if not await socket.can_read():  # otherwise the server has closed it
-                    return socket
-            except exceptions.ConnectionError:
-                pass
-            await socket.drop()
-        return await self.connect()
+                return await self.ask(socket, packed)
+            except Cut as error:
+                if _TOO_LONG in str(error) or (_was_closed(socket) and await self._closes_for(size)):
+                    raise Oversized(self.server, size) from None
+                raise
+
+    async def _closes_for(self, size: int) -> bool:
+        """Return whether the size was the reason for a cut. The server may give none, and ``CONFIG`` may be forbidden.
+        So it gets a command of that size which does nothing, twice, and must be well afterwards."""
+        probe = pack(("HELLO", bytes(size)))
+        try:
+            for _ in range(2):
+                socket = await self._open(_SHARED)
+                try:
+                    await socket.ask(probe, self._settings.command_timeout)
+                except ReplyError as error:
+                    socket.drop()
+                    return str(error) == _TOO_LONG
+                except OSError:
+                    pass
+                if not _was_closed(socket):
+                    return False
+            await self._open(_SHARED)
+        except BrokerUnavailable:
+            return False
+        return True
+
+    @property
+    def _idle(self) -> list[Socket]:
+        return [socket for socket in self._sockets.values() if not (socket.waiting or socket.broken)]
+
+    async def socket(self) -> Socket:
+        """Return the shared connection for the next command. Raises `BrokerError`."""
+        self.check_open()
+        busy, unused = [], []
+        for slot in range(_SHARED):
+            socket = self._usable(slot)
+            if socket is not None and not socket.waiting:
+                return socket
+            if socket is not None:
+                busy.append(socket)
+            elif slot not in self._opening:
+                unused.append(slot)
+        if busy and not unused:
+            return min(busy, key=lambda one: len(one.waiting))
+        return await self._open(unused[0] if unused else 0)
+
+    def _usable(self, slot: int) -> Socket | None:
+        socket = self._sockets.get(slot)
+        return None if socket is None or socket.broken or socket.retired else socket
+
+    async def _open(self, slot: int) -> Socket:
+        """Return the connection of a slot. Callers share one attempt to open it, which outlasts their cancellation."""
+        self.check_open()
+        if socket := self._usable(slot):
+            return socket
+        if slot not in self._opening:
+            self._opening[slot] = asyncio.create_task(self._fill(slot), name="streamfw redis connect")
+        attempt = self._opening[slot]
+        await asyncio.wait([attempt])
+        self.check_open()
+        result = attempt.result()
+        if isinstance(result, BrokerError):
+            raise result
+        if result.broken:
+            raise BrokerUnavailable(f"{self.server} cannot be reached: {result.broken}")
+        return result
+
+    async def _fill(self, slot: int) -> Socket | BrokerError:
+        try:
+            self._sockets[slot] = await self.connect()
+            return self._sockets[slot]
+        except BrokerError as error:
+            return error
+        finally:
+            del self._opening[slot]
 
     async def connect(self) -> Socket:
-        """Return a new connection, with the current password and certificates. Raises `BrokerError`."""
+        """Return a new connection, which the caller closes. Raises `BrokerError`."""
+        self.check_open()
         s = self._settings
-        password = await s.password.read(s.connect_timeout) if s.password else ""
-        socket = Socket(
-            host=s.hosts[0][0], port=s.hosts[0][1], db=s.db, username=s.username, password=password or None,
-            protocol=2, socket_timeout=None, socket_connect_timeout=s.connect_timeout, driver_info=None,
-        )  # fmt: skip
-        socket.tls = current_tls(s.ca, s.cert, s.key) if s.tls else None
-        failure: BrokerError | None = None
         try:
-            async with asyncio.timeout(s.connect_timeout):
-                await socket.connect_check_health(check_health=False, retry_socket_connect=False)
-                await socket.send_command("PING")  # without a password, nothing was sent yet
-                await socket.read_response()
-        except (exceptions.RedisError, OSError) as error:
-            failure = login_failure(error, self.server, password)
-        if failure is None:
-            self._was_in, self.locked_out = True, None
-            return socket
-        await socket.drop()
-        if self._was_in and isinstance(failure, BrokerRefused):  # a password may be in the middle of a rotation
-            self.locked_out = str(failure)
-            raise BrokerUnavailable(self.locked_out)
-        raise failure
+            if self._sentinels:
+                socket = await self._sentinels.connect()
+            else:
+                socket = await log_in(s, s.hosts[0], s.connect_timeout, lambda _: None)
+        except BrokerRefused as error:
+            if error.transient or not self._was_in:
+                raise
+            self.locked_out = str(error)  # a password may be in the middle of a rotation
+            raise BrokerUnavailable(self.locked_out) from None
+        self._was_in, self.locked_out = True, None
+        return socket
 
     def check_open(self) -> None:
         """Raise `BrokerClosed` after `close`."""
@@ -149,11 +198,19 @@ class Client:
             raise BrokerClosed(f"the connection to {self.server} was closed")
 
     async def _drop_idle(self) -> None:
-        while self._idle:
-            await self._idle.pop().drop()
+        for socket in self._idle:
+            socket.drop()
 
     async def close(self) -> None:
-        """Close the idle connections. The others are closed when their command ends."""
+        """Close the idle connections. The others are closed when their commands end."""
         self.closed = True
-        await self._drop_idle()
+        await ended(self._opening.values())
+        for socket in self._sockets.values():
+            socket.retire()
+        if self._sentinels:
+            await self._sentinels.close()
         await asyncio.sleep(0)  # the loop closes the sockets at its next turn
+
+
+def _was_closed(socket: Socket) -> bool:
+    return isinstance(socket.broken, ConnectionError)

@@ -18,13 +18,14 @@ from .client import Client, Script
 from .consume.channel import Channel, ChannelSource
 from .consume.scripts import FIRST_GROUPS
 from .consume.source import StreamSource
-from .layout import name_mistake, raw
+from .consume.watcher import Watcher
+from .layout import UNTRIMMED, name_mistake, raw
 from .publish.publisher import Publisher
 from .settings import Settings
 
 __all__ = ["RedisConnection", "subscription_mistakes"]
 
-_WRITABLE = Script("return 1", drains=False)
+_WRITABLE = Script("return 1", flags="")
 
 
 def subscription_mistakes(subscription: Subscription) -> Iterable[str]:
@@ -43,6 +44,7 @@ class RedisConnection(Administration, Retrying, Connection):
     def __init__(self, settings: Settings) -> None:
         self._settings, self._client = settings, Client(settings)
         self._publisher = Publisher(self._client, settings.max_body)
+        self._watcher = Watcher(self._client)
         self._sources: list[StreamSource | ChannelSource] = []
         self.closed = False
 
@@ -54,7 +56,10 @@ class RedisConnection(Administration, Retrying, Connection):
         """See `Connection.close`."""
         self.closed = True
         await asyncio.gather(*[source.close() for source in self._sources])
-        await self._client.close()
+        try:
+            await self._watcher.close()
+        finally:
+            await self._client.close()
 
     async def expect(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
         """Create the groups of a new name together, so that each gets the earlier messages. Warn of settings that lose
@@ -65,7 +70,7 @@ class RedisConnection(Administration, Retrying, Connection):
                 groups.setdefault(one.name, set()).add(raw(one.group))
         for name, some in groups.items():
             if len(some) > 1:
-                await self._client.run(FIRST_GROUPS, (raw(name),), 0, *some)
+                await self._client.run(FIRST_GROUPS, (raw(name), UNTRIMMED + raw(name)), 0, *some)
         if subscriptions and all(isinstance(one.source, Channel) for one in subscriptions):
             return ()
         return await data_warnings(self._client)
@@ -79,7 +84,7 @@ class RedisConnection(Administration, Retrying, Connection):
         if isinstance(subscription.source, Channel):
             source = ChannelSource(self._client, subscription, self._settings.command_timeout, self.forget)
         else:
-            source = StreamSource(self, self._client, subscription, self._settings)
+            source = StreamSource(self, self._client, self._watcher, subscription, self._settings)
         self._sources.append(source)
         try:
             await source.begin()

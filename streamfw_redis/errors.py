@@ -1,16 +1,17 @@
-"""Translates the errors of redis-py into those of the broker contract."""
+"""Translates the errors of the server into those of the broker contract."""
 
 from __future__ import annotations
 
+import re
 import ssl
 from typing import Final
 
-from redis import exceptions
+import hiredis
 
 from streamfw.brokerkit.secrets import certificate_alert
-from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, UnknownRefusal
 
-__all__ = ["Cut", "Full", "NotWriting", "answered", "login_failure"]
+__all__ = ["Cut", "Forbidden", "Full", "NotWriting", "Oversized", "answered", "login_failure"]
 
 
 class Cut(BrokerUnavailable):
@@ -25,6 +26,20 @@ class Full(NotWriting):
     """The server has reached ``maxmemory``."""
 
 
+class Forbidden(BrokerRefused):
+    """The user may not use the command or one of its keys. Nothing has changed."""
+
+
+class Oversized(BrokerRefused):
+    """The server takes no argument of `size` bytes. Nothing has changed."""
+
+    def __init__(self, server: str, size: int) -> None:
+        super().__init__(
+            f"{server} takes no value of {size} bytes; raise its proto-max-bulk-len and client-query-buffer-limit"
+        )
+        self.size = size
+
+
 _FOR_NOW: Final = {
     "OOM": "it has reached maxmemory; raise that, or let the consumers catch up",
     "MISCONF": "it cannot write to its disk",
@@ -34,36 +49,48 @@ _FOR_NOW: Final = {
     "LOADING": "it is loading its data",
     "BUSY": "a script of another client is running",
 }
-_ADVICE: Final = {
-    "NOPERM": "; docs/redis.md lists the permissions that streamfw needs",
-    "WRONGTYPE": "; a name is the key of its stream, so use another name or another database",
+_PERMANENT: Final = {
+    "^NOPERM|user executing the script|ACL failure": "; docs/redis.md lists the permissions that streamfw needs",
+    "^WRONGTYPE": "; a name is the key of its stream, so use another name or another database",
+    "^ERR unknown (sub)?command|Unknown Redis command": "; Redis 7.0 or later is needed, with its commands' own names",
+    "^(CROSSSLOT|MOVED)": "; Redis Cluster is not supported",
+    "^ERR user_script:|exhausted the last possible ID|max request size exceeded": "",
 }
 
 
-def answered(error: exceptions.RedisError, server: str) -> BrokerError:
+def answered(error: object, server: str) -> BrokerError:
     """Return the error for a refusal by the server."""
-    code, text = error.status_code or "", str(error).partition(" script: ")[0]
+    text = re.split(r" script: \w{40}|, with args", str(error))[0]
+    code = text.partition(" ")[0]
     if code in _FOR_NOW:
         kind = Full if code == "OOM" else NotWriting
         return kind(f"{server} takes no writes now ({code}): {_FOR_NOW[code]}")
     if code in ("NOGROUP", "UNBLOCKED"):
         return BrokerUnavailable(f"{server} has lost a stream or its group, which is created again: {text}")
-    if text.startswith("unknown command"):
-        return BrokerRefused(f"{server} refuses: {text.partition(', with args')[0]}; Redis 7.0 or later is needed")
-    advice = _ADVICE.get("NOPERM" if "user executing the script" in text else code, "")
-    return BrokerRefused(f"{server} refuses: {text}{advice}")
+    for pattern, advice in _PERMANENT.items():
+        if re.search(pattern, text):
+            return (Forbidden if code == "NOPERM" else BrokerRefused)(f"{server} refuses: {text}{advice}")
+    if re.search("upstream|timed? ?out|Protocol error", text):  # a proxy may have passed the command on
+        return Cut(f"the connection to {server} broke: {text}")
+    return UnknownRefusal(f"{server} refuses: {text}")
 
 
-def login_failure(error: BaseException, server: str, password: str) -> BrokerError:
-    """Return the error for a failed connect. It is `BrokerRefused` if only a person can help."""
+def login_failure(error: BaseException, server: str, password: str, prefix: str) -> BrokerError:
+    """Return the error for a failed connect. It is `BrokerRefused` if only a person can help. `prefix` is that of the
+    options `username` and `password`."""
     text = str(error) or "no answer within connect_timeout"
     text = text.partition(", with args")[0].replace(password or "\0", "***")  # "unknown command" quotes the arguments
     if alert := certificate_alert(error):
         return BrokerRefused(f"{server}: {alert}; set cert= and key=")
-    if isinstance(error.__cause__, ssl.SSLCertVerificationError):
-        return BrokerRefused(f"{server}: its certificate is not trusted: {error.__cause__.verify_message}; set ca=")
-    if isinstance(error, exceptions.AuthenticationError):
-        return BrokerRefused(f"{server} refuses the login; check the user and the password: {text}")
-    if isinstance(error, exceptions.ResponseError) and error.status_code not in _FOR_NOW:
-        return BrokerRefused(f"{server} refuses the connection: {text}")
-    return BrokerUnavailable(f"{server} cannot be reached: {text}")
+    if isinstance(error, ssl.SSLCertVerificationError):
+        advice = "set ca=, or ssl_cert_reqs=none to trust any server"
+        if error.verify_code in (62, 64):  # OpenSSL's codes for another name and for another IP address
+            advice = "use a name that it has, or set ssl_check_hostname=false"
+        return BrokerRefused(f"{server}: its certificate is not trusted: {error.verify_message}; {advice}")
+    if not isinstance(error, hiredis.ReplyError) or text.partition(" ")[0] in _FOR_NOW or "max number of" in text:
+        return BrokerUnavailable(f"{server} cannot be reached: {text}")
+    if re.match("WRONGPASS|NOAUTH|ERR AUTH|ERR invalid (user|pass)", str(error)):
+        text = "it needs a password" if text.startswith("NOAUTH") else text
+        return BrokerRefused(f"{server} refuses the login; check {prefix}username and {prefix}password: {text}")
+    kind = BrokerRefused if "DB index" in text else UnknownRefusal
+    return kind(f"{server} refuses the connection: {text}")

@@ -7,9 +7,11 @@
     streamfw:recovered:N:..     hash: how often the lease of a pending entry has expired; by "e" and its id, the
                                 error of a pending retry
     streamfw:due:N:..           sorted set: the due times of pending retries, by id and by "k" and the key they hold
+    streamfw:returned:N:..      stream, expires: gets an entry when entries are given back, which wakes idle sources
     streamfw:untrimmed:NAME     expires: the server has lost the groups of this name, and some may not be back yet
     streamfw:names, :channels   sets: the names that `status` shows, and those that are channels
     streamfw:large              hash: for each stream, the id of its last entry with a body above 64 KiB
+    streamfw:bell:ID            stream, expires: ends the blocking read of one process
     streamfw:sequence           counter: orders delayed entries that are due together
 
 An entry has the fields ``body`` and ``id``, and perhaps ``key`` and the four below. Other clients may write any.
@@ -34,9 +36,15 @@ ENVELOPE: Final = b"\xffstreamfw\x01"  # begins a message on a channel; three le
 _LENGTHS: Final = struct.Struct(">III")
 _PAIRS: Final = msgspec.msgpack.Decoder(tuple[tuple[bytes, bytes | None], ...])
 
+SHARED_KEYS: Final = (b"streamfw:names", b"streamfw:channels", b"streamfw:large", b"streamfw:sequence")
+"""The last keys of every script."""
+LATER: Final = b"streamfw:later:"
+UNTRIMMED: Final = b"streamfw:untrimmed:"
+
 LUA: Final = """
-local NAMES, CHANNELS, LARGE = 'streamfw:names', 'streamfw:channels', 'streamfw:large'
-local LATER, RELEASED = 'streamfw:later:', 'released'
+local call, pcall = redis.call, redis.pcall
+local NAMES, CHANNELS, LARGE, SEQUENCE = unpack(KEYS, #KEYS - 3)
+local LATER, RELEASED = {}, 'released'  -- a script that delays entries fills in the key for each stream
 local clock = call('TIME')
 local now = clock[1] * 1000 + math.floor(clock[2] / 1000)
 local function groups_of(stream)
@@ -59,8 +67,8 @@ local function add(stream, fields, pause)  -- the body is the first field
   end
   local length = pcall('XLEN', stream)
   if failed(length) then return length end
-  local member = string.format('%016d', call('INCR', 'streamfw:sequence')) .. cmsgpack.pack(fields)
-  return pcall('ZADD', LATER .. stream, now + pause + 1, member)
+  local member = string.format('%016d', call('INCR', SEQUENCE)) .. cmsgpack.pack(fields)
+  return pcall('ZADD', LATER[stream], now + pause + 1, member)
 end
 """
 
@@ -83,10 +91,18 @@ def name_mistake(name: str) -> str | None:
 
 
 def group_keys(name: str, group: str) -> tuple[bytes, ...]:
-    """Return the keys of a group: the stream, its own stream, its members, its recoveries and its due times."""
+    """Return the keys that only this group has, after that of the stream: its own stream, its members, its recoveries,
+    its due times and its returns."""
     stream = raw(name)
     place = b"%d:%b:%b" % (len(stream), stream, raw(group))
-    return stream, *[b"streamfw:%b:%b" % (kind, place) for kind in (b"own", b"members", b"recovered", b"due")]
+    kinds = b"own", b"members", b"recovered", b"due", b"returned"
+    return stream, *[b"streamfw:%b:%b" % (kind, place) for kind in kinds]
+
+
+def script_keys(name: str, group: str) -> tuple[bytes, ...]:
+    """Return the keys of a group's scripts."""
+    keys = group_keys(name, group)
+    return *keys, LATER + keys[0], LATER + keys[1], UNTRIMMED + keys[0]
 
 
 def packed(headers: Headers) -> bytes:

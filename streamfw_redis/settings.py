@@ -2,16 +2,21 @@
 
 redis://user:password@host:6379/0?lease=10
 rediss://host?ca=/etc/redis/ca.pem
+unix:///run/redis.sock?db=1
+redis+sentinel://:password@one:26379,two:26379/mymaster/0
+sentinel://:password@one:26379/0;sentinel://:password@two:26379/0?master_name=mymaster
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from typing import Final
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 from streamfw.brokerkit.option_errors import refuse
 from streamfw.brokerkit.secrets import Secret
+from streamfw.brokerkit.spelling import clean_url
 from streamfw.brokerkit.urls import BrokerOptions, UrlReader, range_mistakes, tls_context, tls_mistakes
 
 __all__ = ["Settings", "parsed"]
@@ -20,7 +25,7 @@ __all__ = ["Settings", "parsed"]
 class Settings(BrokerOptions, frozen=True, kw_only=True):
     """The checked options; see `RedisBroker`. Raises `ValueError`, which names the option."""
 
-    hosts: tuple[tuple[str, int], ...]
+    hosts: tuple[tuple[str, int], ...]  # the server or its sentinels; the path of a Unix socket has the port 0
     db: int = 0
     username: str | None = None
     password: Secret | None = None
@@ -29,6 +34,13 @@ class Settings(BrokerOptions, frozen=True, kw_only=True):
     ca: str | None = None
     cert: str | None = None
     key: str | None = None
+    ssl_cert_reqs: str = "required"
+    ssl_check_hostname: bool = True
+    master_name: str | None = None
+    sentinel_username: str | None = None
+    sentinel_password: Secret | None = None
+    sentinel_password_file: str | None = None
+    sentinel_tls: bool | None = None
     connect_timeout: float = 10.0
     command_timeout: float = 10.0
     lease: float = 30.0
@@ -38,7 +50,7 @@ class Settings(BrokerOptions, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         refuse((*range_mistakes(self, _RANGES, ("db", "max_body")), *_mistakes_together(self)))
-        if self.tls:
+        if self.tls or self.sentinel_tls:
             tls_context(self.ca, self.cert, self.key)
 
 
@@ -53,27 +65,104 @@ _RANGES: Final[Mapping[str, tuple[float, float]]] = {
 
 
 def _mistakes_together(s: Settings) -> Iterable[str]:
-    yield from tls_mistakes(s, "rediss://")
-    if len(s.hosts) > 1:
-        yield "url: one host is needed, the primary; Redis Cluster and Sentinel are not supported"
+    secure = "rediss+sentinel://" if s.master_name else "rediss://"
+    if not s.sentinel_tls:
+        yield from tls_mistakes(s, secure)
+    if s.ssl_cert_reqs not in ("none", "optional", "required"):
+        yield "ssl_cert_reqs: one of none, optional, required is needed"
+    if s.sentinel_username and not s.sentinel_password:
+        yield "sentinel_username without sentinel_password"
+    if len(s.hosts) > 1 and not s.master_name:
+        yield "url: one host is needed, the primary; sentinels need redis+sentinel://, and Cluster is not supported"
 
 
+_TCP: Final = {"redis": 6379, "rediss": 6379, "valkey": 6379, "valkeys": 6379}
+_SENTINEL: Final = {"sentinel": 26379, "redis+sentinel": 26379, "rediss+sentinel": 26379}
+_UNIX: Final = {"unix": 1, "redis+socket": 1}
+_SECURE: Final = ("rediss", "valkeys", "rediss+sentinel")
 _READER: Final = UrlReader(
     Settings,
-    ports={"redis": 6379, "rediss": 6379},
+    ports=_TCP | _SENTINEL | _UNIX,
     secure="rediss",
     form="redis://user:password@host:port/db?option=value (or rediss://..)",
     path="db",
+    aliases={  # of redis-py and Celery
+        "ssl_ca_certs": "ca",
+        "ssl_certfile": "cert",
+        "ssl_keyfile": "key",
+        "socket_connect_timeout": "connect_timeout",
+        "socket_timeout": "command_timeout",
+        "virtual_host": "db",
+    },
 )
+# Options of redis-py's own client, for a URL that is shared with it. streamfw always reconnects and checks by itself.
+_OF_REDIS_PY: Final = re.compile(
+    r"(health_check_interval|socket_keepalive|retry_on_timeout|decode_responses|max_connections|protocol)=[\w.]*"
+)
+_PARTS: Final = re.compile(r"([\w+]+)://([^/?#]*)([^?]*)\??(.*)")
 
 
 def parsed(url: str, options: Mapping[str, object]) -> Settings:
     """Return the settings of a URL and options; see `UrlReader.read`. Raises `ValueError`, which names the option."""
+    url = clean_url(url)
+    scheme = url.partition("://")[0]
+    url, socket = _in_one_form(url)
     values = _READER.read(url, options)
     hosts = tuple((unquote(host.strip("[]")), port) for host, port in values.pop("hosts"))
     if isinstance(db := values.get("db"), str):
         if not (db.isascii() and db.isdigit() and len(db) < 11):  # not shown, because it may be part of a password
             raise ValueError("url: the number of a database belongs behind the host, as in redis://host/0")
         values["db"] = int(db)
-    values["password"] = Secret(values.get("password") or None, values.get("password_file")) or None
-    return Settings(hosts=hosts, **values)
+    for option in ("password", "sentinel_password"):
+        values[option] = Secret(values.get(option) or None, values.get(f"{option}_file"), option=option) or None
+    checks = [name for name in values if name.startswith("ssl_")]
+    # Celery has no scheme for sentinels with TLS. Its options switch TLS on.
+    values["tls"] = scheme in _SECURE or (scheme == "sentinel" and bool(checks or values.keys() & {"ca", "cert"}))
+    if scheme in _SENTINEL:
+        values.setdefault("sentinel_tls", values["tls"])
+        if not values.get("master_name"):
+            raise ValueError("master_name is needed: the name of the primary in the sentinels' `sentinel monitor`")
+    elif given := [name for name in values if name.startswith(("sentinel_", "master_")) and values[name] is not None]:
+        raise ValueError(f"{given[0]} without sentinels: write redis+sentinel:// in the URL")
+    if checks and not (values["tls"] or values.get("sentinel_tls")):
+        raise ValueError(f"{checks[0]} without TLS: write rediss:// or rediss+sentinel:// in the URL")
+    if "ssl_cert_reqs" in values:
+        word = values["ssl_cert_reqs"].strip().lower().removeprefix("ssl.").removeprefix("cert_")
+        values["ssl_cert_reqs"] = {"0": "none", "1": "optional", "2": "required"}.get(word, word)
+    return Settings(hosts=((socket, 0),) if socket else hosts, **values)
+
+
+def _in_one_form(url: str) -> tuple[str, str | None]:
+    """Return a URL as `UrlReader` takes it, and the path of its Unix socket."""
+    if url.startswith("sentinel://"):
+        url = _joined(re.split(r"; *(?=sentinel://)", url.removesuffix(";")))
+    match = _PARTS.fullmatch(url)
+    if match is None or "@" in url[match.end(2) :] or "#" in url:  # the reader explains these
+        return url, None
+    scheme, authority, path, query = match.groups()
+    options, socket = [one for one in query.split("&") if not _OF_REDIS_PY.fullmatch(one)], None
+    if scheme in _UNIX:
+        if authority.rpartition("@")[2] not in ("", "localhost") or len(path) < 2 or "%00" in path:
+            raise ValueError(f"url: the absolute path of a socket is needed, as in {scheme}:///run/redis.sock?db=0")
+        authority, path, socket = "".join(authority.rpartition("@")[:2]) + "localhost", "", unquote(path)
+    elif scheme in _SENTINEL and (named := re.fullmatch(r"/(?!\d+/?$)([^/]+)(/.*)?", path)):
+        options, path = [f"master_name={quote(unquote(named[1]))}", *options], named[2] or ""
+    return f"{scheme}://{authority}{path.removesuffix('/')}?{'&'.join(options)}", socket
+
+
+def _joined(urls: list[str]) -> str:
+    """Make one URL of Celery's list, in which any may have the login, the database and the options."""
+    hosts = []
+    found: tuple[set[str], ...] = set(), set(), set()
+    for url in urls:
+        match = _PARTS.fullmatch(url)
+        if match is None or "@" in url[match.end(2) :]:
+            return url  # the reader explains it
+        login, at, host = match[2].rpartition("@")
+        hosts.append(host)
+        for values, value in zip(found, (login + at, match[3].removesuffix("/"), match[4]), strict=True):
+            values.add(value)
+    if any(len(values - {""}) > 1 for values in found):
+        raise ValueError("url: its sentinels differ in their login, database or options, which are the primary's")
+    login, path, query = map(max, found)
+    return f"sentinel://{login}{','.join(hosts)}{path}?{query}"

@@ -19,7 +19,9 @@ __all__ = ["channel_bindings", "receiving", "sending", "server_of", "source_of"]
 
 _AMQP: Final = {"bindingVersion": "0.3.0"}
 _KAFKA: Final = {"bindingVersion": "0.5.0"}
-_SECURE: Final = {"kafka+tls": "kafka-secure", "amqps": "amqps", "rediss": "rediss"}
+_SECURE: Final = {"kafka+tls": "kafka-secure", "amqps": "amqps"} | dict.fromkeys(
+    ("rediss", "valkeys", "rediss+sentinel"), "rediss"
+)
 _EXCHANGE_TYPES: Final = ("topic", "direct", "fanout", "headers")  # AsyncAPI knows none of plugins
 
 

@@ -33,7 +33,9 @@ from .tracing import BrokerFacts, SubscriberFacts
 __all__ = ["OtelTracer"]
 
 # Names of the conventions for messaging, or else of those for databases. Other systems have that name as their scheme.
-_SYSTEMS: Final = {"postgres": "postgresql", "amqp": "rabbitmq", "amqps": "rabbitmq", "rediss": "redis"}
+_SYSTEMS: Final = {"postgres": "postgresql", "amqp": "rabbitmq", "amqps": "rabbitmq"} | dict.fromkeys(
+    ("rediss", "valkey", "valkeys", "unix", "sentinel"), "redis"
+)
 _TEMPORARY: Final = (REPLY_PREFIX, "amq.rabbitmq.reply-to.", "amq.gen-")
 Attributes = dict[str, str | int]
 

@@ -10,7 +10,7 @@ from streamfw.administration import DeadLetters
 from streamfw.errors import NotPutBack
 from streamfw.message import ORIGIN, ORIGIN_GROUP, Message, original_headers
 from streamfw_redis.client import Client, Script
-from streamfw_redis.layout import LUA, fields_of, group_keys, message_of, raw
+from streamfw_redis.layout import fields_of, group_keys, message_of, raw
 
 from .queues import entries
 
@@ -18,8 +18,7 @@ __all__ = ["RedisDeadLetters"]
 
 # Moves a letter to its group's own stream. Returns 1, 0 if the letter is gone, or nil if the group is.
 _REQUEUE: Final = Script(
-    LUA
-    + """
+    """
 if not group_of(KEYS[2], ARGV[1]) then return nil end
 if #call('XRANGE', KEYS[1], ARGV[2], ARGV[2]) == 0 then return 0 end
 call('XADD', KEYS[2], '*', unpack(ARGV, 3))

@@ -10,7 +10,7 @@ from streamfw.broker import Subscription
 from streamfw.message import Message
 from streamfw_redis.client import Client, Script
 from streamfw_redis.consume.scripts import GROUP_LUA
-from streamfw_redis.layout import LUA, group_keys, message_of, name_mistake, raw, text
+from streamfw_redis.layout import message_of, name_mistake, raw, script_keys, text
 
 __all__ = ["entries", "peek", "queues", "status_of", "withdraw"]
 
@@ -20,13 +20,13 @@ _PAGE: Final = 100
 
 # Returns the groups of a name, or the number of subscribers of a channel.
 _GROUPS: Final = Script(
-    LUA
-    + """
+    """
 if call('SISMEMBER', CHANNELS, KEYS[1]) == 1 then return call('PUBSUB', 'NUMSUB', KEYS[1])[2] end
 local names = {}
 for i, one in ipairs(groups_of(KEYS[1])) do names[i] = one.name end
 return names
-"""
+""",
+    flags="no-writes",
 )
 # The server knows no lag after entries were deleted from the middle. Then up to 10,000 are counted.
 _COUNTS: Final = (
@@ -35,8 +35,8 @@ _COUNTS: Final = (
 local waiting, delayed, in_work, oldest, exact = 0, 0, 0, now, true
 local function since(first) if first then oldest = math.min(oldest, first[1]:match('%d+')) end end
 for _, stream in ipairs(streams) do
-  local one, due = group_of(stream, group), call('ZCOUNT', LATER .. stream, '-inf', now)
-  waiting, delayed = waiting + due, delayed + call('ZCARD', LATER .. stream) - due
+  local one, due = group_of(stream, group), call('ZCOUNT', LATER[stream], '-inf', now)
+  waiting, delayed = waiting + due, delayed + call('ZCARD', LATER[stream]) - due
   if one then
     local unread = '(' .. one['last-delivered-id']
     local lag = one.lag and math.min(one.lag, call('XLEN', stream))
@@ -62,14 +62,15 @@ for _, consumer in ipairs(call('HKEYS', MEMBERS)) do
   if consumer ~= '' and now <= select(3, member(consumer)) then consumers = consumers + 1 end
 end
 return {exact and waiting, delayed, in_work, now - oldest, consumers, last and now - last}
-"""
+""",
+    flags="no-writes",
 )
 _WITHDRAW: Final = Script(
     _COUNTS
     + """
 local known, others = group_of(STREAM, group), #groups_of(STREAM)
 if known then call('XGROUP', 'DESTROY', STREAM, group); others = others - 1 end
-call('UNLINK', OWN, LATER .. OWN, MEMBERS, RECOVERED, DUE)
+call('UNLINK', OWN, LATER[OWN], MEMBERS, RECOVERED, DUE, RETURNED)
 call('HDEL', LARGE, OWN)
 if others > 0 then
   if ARGV[3] == '1' then trim(STREAM) end
@@ -78,7 +79,7 @@ end
 if call('SISMEMBER', CHANNELS, STREAM) == 1 then waiting = 0  -- a stream of its name may be another client's
 elseif not known and group ~= '' then return 0
 elseif call('TYPE', STREAM).ok == 'stream' and (ARGV[3] == '1' or not known) then call('UNLINK', STREAM) end
-call('UNLINK', LATER .. STREAM)
+call('UNLINK', LATER[STREAM])
 call('HDEL', LARGE, STREAM)
 call('SREM', NAMES, STREAM)
 call('SREM', CHANNELS, STREAM)
@@ -98,7 +99,8 @@ for i, stream in ipairs(streams) do
   end
 end
 return {released, after}
-"""
+""",
+    flags="no-writes",
 )
 
 
@@ -115,7 +117,7 @@ async def entries(client: Client, stream: bytes, after: bytes, most: float) -> A
 async def status_of(client: Client, name: str, group: str) -> QueueStatus:
     """Return the status of one group."""
     waiting, delayed, in_work, oldest, consumers, unread = await client.run(
-        _STATUS, group_keys(name, group), raw(group), ""
+        _STATUS, script_keys(name, group), raw(group), ""
     )
     return QueueStatus(
         name=name, group=group, waiting=waiting, delayed=delayed, in_work=in_work, oldest=oldest / 1000,
@@ -138,10 +140,10 @@ async def queues(client: Client, subscriptions: Sequence[Subscription]) -> list[
 
 async def peek(client: Client, name: str, group: str, limit: int) -> list[Message]:
     """See `Administration.peek`. They are in the order of the next claims."""
-    keys = group_keys(name, group)
+    keys = script_keys(name, group)
     released, positions = await client.run(_POSITIONS, keys, raw(group), "", limit)
     found = [entry for entry in released if entry][:limit]
-    for stream, after in reversed(list(zip(keys, positions, strict=False))):
+    for stream, after in reversed(list(zip(keys[:2], positions, strict=True))):
         if after is not None:
             found += [entry async for entry in entries(client, stream, after, limit - len(found))]
     return [message_of(name, *entry) for entry in found]
@@ -152,5 +154,5 @@ async def withdraw(client: Client, name: str, group: str, trim: bool) -> int:
     return (
         0
         if name_mistake(name)
-        else int(await client.run(_WITHDRAW, group_keys(name, group), raw(group), "", int(trim)))
+        else int(await client.run(_WITHDRAW, script_keys(name, group), raw(group), "", int(trim)))
     )

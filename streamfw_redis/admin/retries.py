@@ -8,7 +8,7 @@ from typing import Final
 from streamfw.administration import RetryingMessage
 from streamfw_redis.client import Client, Script
 from streamfw_redis.consume.scripts import GROUP_LUA
-from streamfw_redis.layout import content_of, group_keys, raw, text
+from streamfw_redis.layout import content_of, raw, script_keys, text
 
 __all__ = ["retries", "retry_now"]
 
@@ -29,12 +29,13 @@ for at = 1, #pending, 2 do
     table.insert(found, {id, entry[2], pending[at + 1], count, why, key_waits(entry[2]) and 1 or 0})
   end
 end
-local copies = call('ZRANGE', LATER .. OWN, now, '+inf', 'BYSCORE', 'LIMIT', 0, limit - #found, 'WITHSCORES')
+local copies = call('ZRANGE', LATER[OWN], now, '+inf', 'BYSCORE', 'LIMIT', 0, limit - #found, 'WITHSCORES')
 for at = 1, #copies, 2 do
   table.insert(found, {'0-0', cmsgpack.unpack(copies[at]:sub(17)), copies[at + 1], 1, '', 0})
 end
 return found
-"""
+""",
+    flags="no-writes",
 )
 # Arguments: message ids. Looks at the first 10,000 copies, because the server does nothing else meanwhile.
 _NOW: Final = Script(
@@ -42,8 +43,8 @@ _NOW: Final = Script(
     + """
 local wanted, count = {}, 0
 for i = 3, #ARGV do wanted[ARGV[i]] = true end
-for _, copy in ipairs(call('ZRANGE', LATER .. OWN, now, '+inf', 'BYSCORE', 'LIMIT', 0, 10000)) do
-  if wanted[cmsgpack.unpack(copy:sub(17))[4]] then count = count + call('ZADD', LATER .. OWN, 'CH', now - 1, copy) end
+for _, copy in ipairs(call('ZRANGE', LATER[OWN], now, '+inf', 'BYSCORE', 'LIMIT', 0, 10000)) do
+  if wanted[cmsgpack.unpack(copy:sub(17))[4]] then count = count + call('ZADD', LATER[OWN], 'CH', now - 1, copy) end
 end
 return count
 """
@@ -54,7 +55,7 @@ async def retries(client: Client, name: str, group: str, limit: int) -> list[Ret
     """See `Retrying.retries`."""
     found = []
     for entry_id, fields, due, count, why, holds_key in await client.run(
-        _LIST, group_keys(name, group), raw(group), "", limit
+        _LIST, script_keys(name, group), raw(group), "", limit
     ):
         one = content_of(name, entry_id, fields)
         found.append(RetryingMessage(
@@ -67,4 +68,4 @@ async def retries(client: Client, name: str, group: str, limit: int) -> list[Ret
 
 async def retry_now(client: Client, name: str, group: str, message_ids: Sequence[str]) -> int:
     """See `Retrying.retry_now`."""
-    return int(await client.run(_NOW, group_keys(name, group), raw(group), "", *map(raw, message_ids)))
+    return int(await client.run(_NOW, script_keys(name, group), raw(group), "", *map(raw, message_ids)))

@@ -12,12 +12,13 @@ __all__ = ["data_warnings", "require_usable"]
 
 
 async def require_usable(client: Client) -> None:
-    """Raise `BrokerRefused` for a cluster, a sentinel or an old server. Every user may send ``HELLO``."""
-    hello = await client.call("HELLO", 2)
-    facts = dict(zip(hello[::2], hello[1::2], strict=True))
+    """Raise `BrokerRefused` for a cluster, a sentinel or an old server."""
+    facts = (await client.socket()).facts
     version, mode = text(facts[b"version"]), text(facts[b"mode"])
     if int(version.partition(".")[0]) < 7:
         raise BrokerRefused(f"{client.server} has version {version}; Redis 7.0 or later is needed")
+    if mode == "sentinel":
+        raise BrokerRefused(f"{client.server} is a sentinel; write redis+sentinel://host:port/master_name")
     if mode != "standalone":
         raise BrokerRefused(f"{client.server} runs in {mode} mode; the URL must lead to a primary outside of a cluster")
 

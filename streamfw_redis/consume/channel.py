@@ -6,23 +6,20 @@ that publishes looks there. Messages from before that time are in a stream, and 
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Any, Final
 
 import msgspec
-from redis import exceptions
 
 from streamfw.broker import Delivery, Health, Settlement, Source, Subscription
-from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.signal import Signal
 from streamfw.errors import BrokerClosed, BrokerRefused, BrokerUnavailable, SettleError, Unsupported
 from streamfw.message import new_message_id
 from streamfw.outcome import Ack, Drop
-from streamfw_redis.client import Client, Script, Socket
-from streamfw_redis.errors import answered
-from streamfw_redis.layout import LUA, Content, content_of, opened, raw
+from streamfw_redis.client import Client, Script
+from streamfw_redis.layout import Content, content_of, opened, raw
+from streamfw_redis.wire import Socket, pack
 
 __all__ = ["Channel", "ChannelSource"]
 
@@ -30,8 +27,7 @@ _AHEAD: Final = 1000  # messages that are read before they are fetched; later on
 # Marks a channel, and takes our entries out of its stream. Other clients may have a stream of the same name. Returns
 # nil if groups read that.
 _MARK: Final = Script(
-    LUA
-    + """
+    """
 if #groups_of(KEYS[1]) > 0 then return nil end
 call('SADD', CHANNELS, KEYS[1])
 call('SADD', NAMES, KEYS[1])
@@ -66,10 +62,9 @@ class ChannelSource(Source):
         self._client, self._name, self._patience, self._forget = client, subscription.name, patience, forget
         self.subscription, self._most_bytes = subscription, subscription.max_bytes
         self._socket: Socket | None = None
-        self._readers: list[asyncio.Task[None]] = []
         self._read: deque[Content] = deque()
         self._bytes = 0
-        self._arrived, self._room = Signal(), Signal()
+        self._arrived = Signal()
         self._broken: str | None = None
         self._stopped = self._closed = self._asked = self._kept = False
 
@@ -80,19 +75,14 @@ class ChannelSource(Source):
     async def reopen(self) -> None:
         """See `Source.reopen`."""
         self._check_open()
-        await self._disconnect()
+        self._disconnect()
         self._socket = socket = await self._client.connect()
-        try:
-            async with asyncio.timeout(self._patience):
-                await socket.send_command("SUBSCRIBE", raw(self._name))
-                await socket.read_response()
-        except exceptions.ResponseError as error:
-            raise answered(error, self._client.server) from None
-        except (exceptions.RedisError, OSError) as error:
-            raise BrokerUnavailable(f"subscribing at {self._client.server} failed: {error!r}") from None
+        socket.on_push = self._pushed
+        await self._client.ask(socket, pack(("SUBSCRIBE", raw(self._name))))
         await self._mark(0)
         self._broken, self._asked = None, False
-        self._readers = [asyncio.create_task(self._reading(socket), name="streamfw channel")]
+        socket.on_end = self._ended
+        self._ended()
 
     async def _mark(self, count: int) -> list[Content]:
         """Mark the name as a channel, and return up to `count` messages from before that."""
@@ -105,19 +95,22 @@ class ChannelSource(Source):
         self._kept = len(entries) == count
         return [content_of(self._name, *entry) for entry in entries]
 
-    async def _reading(self, socket: Socket) -> None:
-        try:
-            while True:
-                while len(self._read) >= _AHEAD or self._bytes > self._most_bytes:
-                    await self._room.wait()
-                answer = await socket.read_response(disconnect_on_error=False)
-                self._asked = False
-                if answer[0] == b"message":
-                    self._read.append(content := opened(answer[2]))
-                    self._bytes += len(content.body)
-                    self._arrived.set()
-        except (exceptions.RedisError, OSError) as error:
-            self._broken = str(error)
+    def _pushed(self, answer: Any) -> None:
+        assert self._socket is not None
+        self._asked = False
+        if isinstance(answer, list) and answer[0] == b"message":
+            self._read.append(content := opened(answer[2]))
+            self._bytes += len(content.body)
+            self._arrived.set()
+            if self._is_full():
+                self._socket.transport.pause_reading()
+
+    def _is_full(self) -> bool:
+        return len(self._read) >= _AHEAD or self._bytes > self._most_bytes
+
+    def _ended(self) -> None:
+        if self._socket is not None and self._socket.broken:
+            self._broken = str(self._socket.broken)
             self._arrived.set()
 
     async def fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
@@ -134,20 +127,17 @@ class ChannelSource(Source):
                 raise BrokerUnavailable(f"channel {self._name!r} misses what is published now: {self._broken}")
             await self._arrived.wait_for(self._patience)
             if not (self._read or self._stopped or self._broken):
-                await self._ask()
+                self._ask()
         return ()
 
-    async def _ask(self) -> None:
+    def _ask(self) -> None:
         """Find out whether the connection is alive. The mark is set again, because the server may have lost it."""
         assert self._socket is not None
         if self._asked:
             self._broken = "the server does not answer"
             return
         self._asked = self._kept = True
-        try:
-            await self._socket.send_command("PING")
-        except exceptions.RedisError as error:
-            self._broken = str(error)
+        self._socket.transport.write(pack(("PING",)))
 
     def _take(self, limit: int, max_bytes: int) -> list[Delivery]:
         read, size = self._read, 0
@@ -156,7 +146,8 @@ class ChannelSource(Source):
             size += len(read[0].body)
             taken.append(self._delivery(read.popleft()))
         self._bytes -= size
-        self._room.set()
+        if self._socket is not None and not self._socket.broken and not self._is_full():
+            self._socket.transport.resume_reading()
         return taken
 
     def _delivery(self, content: Content) -> Delivery:
@@ -185,12 +176,11 @@ class ChannelSource(Source):
         self._closed = True
         await self.stop()
         self._forget(self)
-        await self._disconnect()
+        self._disconnect()
 
-    async def _disconnect(self) -> None:
-        await ended(self._readers)
+    def _disconnect(self) -> None:
         if self._socket is not None:
-            await self._socket.drop()
+            self._socket.drop()
 
     def health(self) -> Health:
         """See `Source.health`."""

@@ -13,7 +13,7 @@ Theory of operation
     retries stay pending, because they keep their place. A claim returns the rest of their pauses. An entry that
     was waiting when its lease expired has not run, so it loses no attempt and is no suspect.
 
-All take the keys of `layout.group_keys`, then the group and the consumer. They raise no error for a missing group,
+All take the keys of `layout.script_keys`, then the group and the consumer. They raise no error for a missing group,
 except `CLAIM`.
 """
 
@@ -22,21 +22,24 @@ from __future__ import annotations
 from typing import Final
 
 from streamfw_redis.client import Script
-from streamfw_redis.layout import LUA
 
-GROUP_LUA: Final = (
-    LUA
-    + """
-local STREAM, OWN, MEMBERS, RECOVERED, DUE = unpack(KEYS)
+GROUP_LUA: Final = """
+local STREAM, OWN, MEMBERS, RECOVERED, DUE, RETURNED = unpack(KEYS, 1, 6)
+LATER[STREAM], LATER[OWN] = KEYS[7], KEYS[8]
 local group, me, ALL = ARGV[1], ARGV[2], 2147483647
-local streams, prefix, UNTRIMMED = {STREAM, OWN}, {[STREAM] = '', [OWN] = '+'}, 'streamfw:untrimmed:'
+local streams, prefix, UNTRIMMED = {STREAM, OWN}, {[STREAM] = '', [OWN] = '+'}, KEYS[9]
 local function place(id) if id:byte(1) == 43 then return OWN, id:sub(2) end return STREAM, id end
 local function count_of(stream, id)  -- nil unless the entry is ours
   local pending = pcall('XPENDING', stream, group, id, id, 1, me)[1]
   return pending and pending[4]
 end
+local announced = false
 local function hand(stream, id, consumer, count)
   call('XCLAIM', stream, group, consumer, 0, id, 'RETRYCOUNT', math.max(count, 0), 'JUSTID')
+  if consumer == RELEASED and not announced then
+    announced = call('XADD', RETURNED, 'MAXLEN', 1, '*', '', '')
+    call('EXPIRE', RETURNED, 60)
+  end
 end
 local function member(consumer)  -- epoch, lease, and until when it counts as present
   local value = call('HGET', MEMBERS, consumer)
@@ -49,9 +52,10 @@ local function padded(id)
   local ms, sequence = id:match('(%d+)-(%d+)')
   return ('0'):rep(20 - #ms) .. ms .. ('0'):rep(20 - #sequence) .. sequence
 end
+local function recently_lost(stream) return stream == STREAM and call('EXISTS', UNTRIMMED) == 1 end
 local function trim(stream)  -- up to the first entry that some group has not finished
   local first
-  if call('EXISTS', UNTRIMMED .. stream) == 1 then return end
+  if recently_lost(stream) then return end
   for _, one in ipairs(groups_of(stream)) do
     local ms, sequence = one['last-delivered-id']:match('(%d+)-(%d+)')
     local id = ms .. '-' .. (#sequence < 15 and string.format('%d', sequence + 1) or sequence)
@@ -75,18 +79,16 @@ local function expire(stream, pending)
   call('HINCRBY', RECOVERED, prefix[stream] .. pending[1], 1)
 end
 """
-)
 
-# Creates groups at the beginning of a stream that has none, all at once. Key: the stream. Arguments: whether the
-# server has lost them, and the groups.
+# Creates groups at the beginning of a stream that has none, all at once. Keys: the stream and its
+# `UNTRIMMED`. Arguments: whether the server has lost them, and the groups.
 FIRST_GROUPS: Final = Script(
-    LUA
-    + """
+    """
 if call('SISMEMBER', CHANNELS, KEYS[1]) == 1 or #groups_of(KEYS[1]) > 0 then return end
 for i = 2, #ARGV do
   if not failed(pcall('XGROUP', 'CREATE', KEYS[1], ARGV[i], '0', 'MKSTREAM')) then call('SADD', NAMES, KEYS[1]) end
 end
-if ARGV[1] == '1' then call('SET', 'streamfw:untrimmed:' .. KEYS[1], 1, 'EX', 300) end
+if ARGV[1] == '1' then call('SET', KEYS[2], 1, 'EX', 300) end
 """
 )
 
@@ -102,9 +104,9 @@ local kept = {}
 for i = 8, #ARGV do kept[ARGV[i]] = true end
 for _, stream in ipairs(streams) do
   if not group_of(stream, group) then
-    if ARGV[6] == '1' or #groups_of(stream) == 0 or call('EXISTS', UNTRIMMED .. stream) == 1 then
+    if ARGV[6] == '1' or #groups_of(stream) == 0 or recently_lost(stream) then
       call('XGROUP', 'CREATE', stream, group, '0', 'MKSTREAM')
-      if ARGV[6] == '1' and stream == STREAM then call('SET', UNTRIMMED .. stream, 1, 'EX', 300) end
+      if ARGV[6] == '1' and stream == STREAM then call('SET', UNTRIMMED, 1, 'EX', 300) end
     else
       local info, added = call('XINFO', 'STREAM', stream)
       for at = 1, #info, 2 do if info[at] == 'entries-added' then added = info[at + 1] end end
@@ -126,20 +128,23 @@ alive(ARGV[3], ARGV[4], ARGV[5])
 LEAVE: Final = Script(
     GROUP_LUA
     + """
+local waiting
 for _, stream in ipairs(streams) do
   for _, pending in ipairs(pcall('XPENDING', stream, group, '-', '+', ALL, me)) do
     hand(stream, pending[1], RELEASED, pending[4] - 1)
   end
   pcall('XGROUP', 'DELCONSUMER', stream, group, me)
+  waiting = waiting or pcall('XPENDING', stream, group, '-', '+', 1, RELEASED)[1]
 end
 call('HDEL', MEMBERS, me)
+if not waiting then call('UNLINK', RETURNED) end
 if ARGV[3] == '1' then trim(STREAM) end
 """
 )
 
 # Releases expired entries, removes dead consumers, and trims. The keys of a reply
-# inbox expire an hour after its process. Arguments: epoch, lease, time of presence, whether to trim. Returns the
-# groups of the stream that are streamfw's.
+# inbox expire an hour after its process. Arguments: epoch, lease, time of presence, whether to trim, and some groups,
+# whose own streams are further keys. Returns all groups of the stream, and those of the given ones that are streamfw's.
 SWEEP: Final = Script(
     GROUP_LUA
     + """
@@ -170,19 +175,20 @@ for _, id in ipairs(call('ZRANGE', DUE, '-inf', now, 'BYSCORE')) do
   call('HDEL', RECOVERED, 'e' .. id)
 end
 if ARGV[6] == '1' then trim(STREAM) end
-if STREAM:sub(1, 15) == 'streamfw.reply.' then for _, key in ipairs(KEYS) do call('EXPIRE', key, 3600) end end
-local ours, own = {}, OWN:sub(1, #OWN - #group)
-for _, one in ipairs(groups_of(STREAM)) do
-  if call('EXISTS', own .. one.name) == 1 then table.insert(ours, one.name) end
+if STREAM:sub(1, 15) == 'streamfw.reply.' then for i = 1, 5 do call('EXPIRE', KEYS[i], 3600) end end
+local all, ours = {}, {}
+for i, one in ipairs(groups_of(STREAM)) do all[i] = one.name end
+for i = 7, #ARGV do
+  if call('EXISTS', KEYS[i + 3]) == 1 then table.insert(ours, ARGV[i]) end
 end
-return ours
+return {all, ours}
 """
 )
 
 # Arguments: epoch, count, bytes, whether it is ordered, ids to leave alone. Returns entries with their count,
 # recoveries, pause and error, new entries, and whether only small ones follow. If that is all, the milliseconds until
-# an entry is due (-1: none) come next, and then the last id of each stream, unless another consumer has the turn.
-# Streams are read in growing steps, to stay near the budget.
+# an entry is due (-1: none) come next, and then the last id of each stream and of the returns, unless another
+# consumer has the turn. Streams are read in growing steps, to stay near the budget.
 CLAIM: Final = Script(
     GROUP_LUA
     + """
@@ -197,10 +203,10 @@ for _, stream in ipairs(streams) do
   end
 end
 for _, stream in ipairs(streams) do
-  for _, due in ipairs(call('ZRANGE', LATER .. stream, '-inf', now, 'BYSCORE', 'LIMIT', 0, math.max(want, 100))) do
+  for _, due in ipairs(call('ZRANGE', LATER[stream], '-inf', now, 'BYSCORE', 'LIMIT', 0, math.max(want, 100))) do
     local answer = add(stream, cmsgpack.unpack(due:sub(17)), 0)
     if failed(answer) then return answer end
-    call('ZREM', LATER .. stream, due)
+    call('ZREM', LATER[stream], due)
   end
 end
 local taken, largest = 0, 1
@@ -250,10 +256,11 @@ if taken == want then
 end
 local answer = {again, new, 0, -1}
 for _, stream in ipairs(streams) do
-  local due = call('ZRANGE', LATER .. stream, 0, 0, 'WITHSCORES')[2]
+  local due = call('ZRANGE', LATER[stream], 0, 0, 'WITHSCORES')[2]
   if due and (answer[4] < 0 or due - now < answer[4]) then answer[4] = math.max(due - now, 0) end
   table.insert(answer, group_of(stream, group)['last-delivered-id'])
 end
+table.insert(answer, (call('XREVRANGE', RETURNED, '+', '-', 'COUNT', 1)[1] or {'0-0'})[1])
 return answer
 """
 )
@@ -278,12 +285,14 @@ return count
 """
 )
 
-# Writes other outcomes, for the entries that are ours, and returns their ids. Arguments: whether to trim, the stream
-# for dead letters, and for each entry its id, the outcome, a pause, and the number of fields of its copy, which follow.
+# Writes other outcomes, for the entries that are ours, and returns their ids. A further key is the stream for dead
+# letters, if there are any. Arguments: whether to trim, whether that key is given, and for each entry its id, the
+# outcome, a pause, and the number of fields of its copy, which follow.
 SETTLE: Final = Script(
     GROUP_LUA
     + """
-if ARGV[4] ~= '' then call('XLEN', ARGV[4]) end  -- fails before anything has changed, if that is no stream
+local DEAD = ARGV[4] == '1' and KEYS[10]
+if DEAD then call('XLEN', DEAD) end  -- fails before anything has changed, if that is no stream
 local done, i = {}, 5
 while i <= #ARGV do
   local outcome, last = ARGV[i + 1], i + 3 + ARGV[i + 3]
@@ -293,9 +302,9 @@ while i <= #ARGV do
     hand(stream, id, RELEASED, count - 1)
   elseif count then
     if outcome ~= 'drop' then
-      local answer = add(outcome == 'dead' and ARGV[4] or OWN, {unpack(ARGV, i + 4, last)}, tonumber(ARGV[i + 2]))
+      local answer = add(outcome == 'dead' and DEAD or OWN, {unpack(ARGV, i + 4, last)}, tonumber(ARGV[i + 2]))
       if failed(answer) then return answer end
-      if outcome == 'dead' then call('SADD', NAMES, ARGV[4]) end
+      if outcome == 'dead' then call('SADD', NAMES, DEAD) end
     end
     call('XACK', stream, group, id)
     call('HDEL', RECOVERED, ARGV[i])

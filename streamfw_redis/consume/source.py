@@ -1,7 +1,7 @@
 """The source of a stream; see `scripts` for what happens on the server.
 
-An idle source waits with ``XREAD``, which claims nothing. So it can be cancelled, and no lease runs while it waits.
-Everything else is found by the poll: entries that other processes have delayed, given back or left behind.
+An idle source waits for the `Watcher`, whose ``XREAD`` claims nothing. So no lease runs while it waits.
+Everything else is found by the poll: entries that other processes have delayed or left behind.
 
 An entry that passes through Lua costs the server three times as much. So a backlog of small entries is read with plain
 ``XREADGROUP``, and the script only looks for other entries ten times per second, or after a wake.
@@ -9,29 +9,25 @@ An entry that passes through Lua costs the server three times as much. So a back
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import TypeAlias, cast
 
 from streamfw.broker import Health, Subscription
-from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.leases.claims import Claimed, Claims
 from streamfw.brokerkit.leases.outcomes import Outcomes
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.leases.source import Home, TableSource
-from streamfw.errors import BrokerError
 from streamfw_redis.client import Client
 from streamfw_redis.layout import content_of, text
 from streamfw_redis.settings import Settings
 
 from . import scripts
 from .table import Entry, Pending
+from .watcher import Watcher
 
 __all__ = ["StreamSource"]
 
-_BLOCK = 20  # seconds of one XREAD
 _PLAIN, _FEW = 0.1, 16  # seconds of plain reads after a script, and entries for the script between them
 _New: TypeAlias = tuple[bytes, list[bytes]]
 _Again: TypeAlias = tuple[bytes, list[bytes], int, int, int, bytes]
@@ -124,12 +120,13 @@ class StreamSource(TableSource[Entry]):
 
     _claimer: StreamClaims
 
-    def __init__(self, home: Home, client: Client, subscription: Subscription, settings: Settings) -> None:
-        self._client, self._pending = client, Pending(client, subscription, settings)
+    def __init__(
+        self, home: Home, client: Client, watcher: Watcher, subscription: Subscription, settings: Settings
+    ) -> None:
+        self._watcher, self._pending = watcher, Pending(client, subscription, settings)
         super().__init__(home, subscription, self._pending, settings.lease, settings.poll)
         self._pending.out = self.out
         self._claimer = StreamClaims(self._pending, self._outcomes, subscription, settings)
-        self._watch: asyncio.Task[None] | None = None
 
     async def begin(self) -> None:
         """See `TableSource.begin`."""
@@ -151,17 +148,9 @@ class StreamSource(TableSource[Entry]):
         due, last_ids = rest
         if due >= 0:
             self.wake(due / 1000)
-        if last_ids and not self._stopped and (self._watch is None or self._watch.done()):
-            self._watch = asyncio.create_task(self._watching(last_ids), name="streamfw xread")
-
-    async def _watching(self, last_ids: Sequence[bytes]) -> None:
-        streams = (*self._pending.keys[:2], *last_ids)
-        with suppress(BrokerError):  # the next poll reports it
-            while not await self._client.call(
-                "XREAD", "BLOCK", _BLOCK * 1000, "COUNT", 1, "STREAMS", *streams, wait=_BLOCK
-            ):
-                pass
-            self.wake()
+        if last_ids and not self._stopped:
+            stream, own, *_, returned = self._pending.keys
+            self._watcher.watch(self.wake, (stream, own, returned), last_ids)
 
     def wake(self, after: float = 0.0, rescan: bool = False) -> None:
         """See `TableSource.wake`."""
@@ -176,7 +165,7 @@ class StreamSource(TableSource[Entry]):
         super().lost(deliveries)
 
     async def _stop_tasks(self) -> None:
-        await ended([self._watch] if self._watch else [])
+        self._watcher.forget(self.wake)
         await super()._stop_tasks()
 
     async def _give_back(self) -> None:

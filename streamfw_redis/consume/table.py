@@ -14,7 +14,7 @@ from streamfw.brokerkit.leases.table import BACK, DEAD, DONE, RETRY, Ending, Fai
 from streamfw.errors import BrokerError, BrokerRefused
 from streamfw_redis.client import Argument, Client, Script
 from streamfw_redis.errors import Cut
-from streamfw_redis.layout import ERROR, fields_of, group_keys, raw
+from streamfw_redis.layout import ERROR, UNTRIMMED, fields_of, group_keys, raw, script_keys, text
 from streamfw_redis.settings import Settings
 
 from . import scripts
@@ -46,21 +46,23 @@ class Pending:
     def __init__(self, client: Client, subscription: Subscription, settings: Settings) -> None:
         self._client, self._subscription, self._trim = client, subscription, int(settings.trim)
         self.keys = group_keys(subscription.name, subscription.group)
+        self._script_keys = script_keys(subscription.name, subscription.group)
         self._who = raw(subscription.group), f"{subscription.member or 'streamfw'}-{secrets.token_hex(6)}"
         self._times = math.ceil(settings.lease * 1000), math.ceil(max(settings.lease, 3 * settings.poll) * 1000)
         self.epoch = 0
-        self._groups: list[bytes] = []  # of the stream, at the last sweep
+        self._groups: list[bytes] = []  # streamfw's groups of the stream, at the last sweep
+        self._all_groups = [self._who[0]]
 
-    async def run(self, script: Script, *arguments: Argument) -> Any:
-        """Run one of `scripts`."""
-        return await self._client.run(script, self.keys, *self._who, *arguments)
+    async def run(self, script: Script, *arguments: Argument, keys: Sequence[bytes] = ()) -> Any:
+        """Run one of `scripts`. `keys`: its further keys."""
+        return await self._client.run(script, (*self._script_keys, *keys), *self._who, *arguments)
 
     async def join(self, keep: Iterable[RowId], expired: bool = False) -> None:
         """Register, and give back the consumer's other entries. A group that the server has lost starts again at the
         beginning, because other groups may have been quicker. The other groups are created with it, so that they miss
         nothing, however late their processes return."""
         if len(self._groups) > 1:
-            await self._client.run(scripts.FIRST_GROUPS, self.keys[:1], 1, *self._groups)
+            await self._client.run(scripts.FIRST_GROUPS, (self.keys[0], UNTRIMMED + self.keys[0]), 1, *self._groups)
         self.epoch += 1
         flags = int(self.epoch > 1), int(expired)
         if await self.run(scripts.JOIN, self.epoch, *self._times, *flags, *cast("Iterable[bytes]", keep)):
@@ -71,8 +73,15 @@ class Pending:
             )
 
     async def sweep(self) -> None:
-        """Take entries away from dead consumers."""
-        self._groups = await self.run(scripts.SWEEP, self.epoch, *self._times, self._trim) or self._groups
+        """Take entries away from dead consumers. Note the groups of the stream; a change takes a second run."""
+        for _ in range(2):
+            known = self._all_groups
+            own_streams = [group_keys(self._subscription.name, text(group))[1] for group in known]
+            groups = await self.run(scripts.SWEEP, self.epoch, *self._times, self._trim, *known, keys=own_streams)
+            if groups:
+                self._all_groups, self._groups = groups
+            if self._all_groups == known:
+                return
 
     async def leave(self) -> None:
         """Give back all entries, and remove the consumer."""
@@ -125,12 +134,12 @@ class Pending:
 
     async def write(self, endings: Sequence[Ending[Entry]], timeout: float | None = None) -> Collection[RowId]:
         arguments: list[Argument] = []
-        letters = b""
+        letters: list[bytes] = []
         for row, kind, after, outcome in endings:
             if self.out.rows.get(row.id, row) is not row:  # it was lost, and this source has claimed it again
                 continue
             if kind == DEAD:
-                letters = raw(self._subscription.dead_letter or "")
+                letters = [raw(self._subscription.dead_letter or "")]
                 what, copy = "dead", fields_of(row, row.stored, letter_headers(row, outcome, self._subscription.group))
             elif kind in (BACK, DONE):
                 what, copy = "release" if kind == BACK else "drop", []
@@ -138,7 +147,7 @@ class Pending:
                 what, copy = "retry", fields_of(row, row.stored, row.headers, row.attempt - (kind != RETRY))
                 copy += (ERROR, raw(row.last_error)) if row.last_error else ()
             arguments += (row.id, what, math.ceil(after * 1000), len(copy), *copy)
-        return set(await self.run(scripts.SETTLE, self._trim, letters, *arguments))
+        return set(await self.run(scripts.SETTLE, self._trim, len(letters), *arguments, keys=letters))
 
     async def sizes(self, rows: Sequence[Entry]) -> Mapping[RowId, int]:
         return {row.id: len(row.body) for row in rows}

@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from functools import lru_cache, partial
-from typing import Final
+from itertools import chain
+from typing import Final, TypeAlias
 
 from streamfw.brokerkit.combining import Combined
 from streamfw.errors import (
@@ -20,27 +21,28 @@ from streamfw.errors import (
     Unroutable,
 )
 from streamfw.message import Outgoing
-from streamfw_redis.client import Argument, Client, Script
-from streamfw_redis.errors import Cut, Full, NotWriting
-from streamfw_redis.layout import LUA, name_mistake, packed, raw, text
+from streamfw_redis.client import Client, Script
+from streamfw_redis.errors import Cut, Forbidden, Full, NotWriting, Oversized, answered
+from streamfw_redis.layout import LATER, name_mistake, packed, raw, text
 
 __all__ = ["Publisher"]
 
+_Arguments: TypeAlias = tuple[bytes, ...]
 _MOST, _MOST_BYTES = 1000, 8 * 1024 * 1024  # of one script, because the server does nothing else meanwhile
 _HEADROOM = 16 * 1024 * 1024  # bytes that handlers may add to a full server, or a tenth of its memory if that is more
 
-# Seven arguments per message. A key has a byte before it, because it may be empty. Returns the places of the failed
-# messages, each with the server's error, or with '' if nobody reads its name.
-_LUA: Final = (
-    LUA
-    + r"""
+# Two keys per name: its stream and its delayed entries. Seven arguments per message. A message's key has a byte before
+# it, because it may be empty. Returns the places of the failed messages, each with the server's error, or with '' if
+# nobody reads its name.
+_LUA: Final = r"""
 local failures, channel, read, listed = {}, {}, {}, {}
+for i = 1, #KEYS - 4, 2 do LATER[KEYS[i]] = KEYS[i + 1] end
 for i = 1, #ARGV, 7 do
   local name, pause, kept, id, key, headers, body = unpack(ARGV, i, i + 6)
   if channel[name] == nil then channel[name] = call('SISMEMBER', CHANNELS, name) == 1 end
   local answer
   if channel[name] and pause ~= '0' then
-    answer = {err = 'a channel has no delays'}
+    answer = {err = 'NODELAY'}
   elseif channel[name] then
     local lengths = struct.pack('>I4I4I4', #id, #key, #headers)
     answer = pcall('PUBLISH', name, '\255streamfw\1' .. lengths .. id .. key .. headers .. body)
@@ -58,8 +60,7 @@ for i = 1, #ARGV, 7 do
 end
 return failures
 """
-)
-_PUBLISH: Final = Script(_LUA, drains=False)
+_PUBLISH: Final = Script(_LUA, flags="")
 _PUBLISH_TO_DRAIN: Final = Script(_LUA)
 
 
@@ -109,47 +110,83 @@ class Publisher:
 
     async def _publish(self, script: Script, messages: Sequence[Outgoing]) -> list[PublishError | None]:
         answers: list[PublishError | None] = [None] * len(messages)
-        places: list[int] = []
-        arguments: list[Argument] = []
+        batch: dict[int, _Arguments] = {}
         size = 0
         for place, message in enumerate(messages):
             try:
-                arguments += self._arguments(message)
-                places.append(place)
+                batch[place] = self._arguments(message)
                 size += len(message.body)
             except TooLarge as error:
                 answers[place] = error
             except ValueError as error:
                 answers[place] = _error(Rejected, error, message)
-            if places and (place == len(messages) - 1 or len(places) == _MOST or size > _MOST_BYTES):
+            if batch and (place == len(messages) - 1 or len(batch) == _MOST or size > _MOST_BYTES):
                 try:
-                    failures = await self._client.run(script, (), *arguments)
+                    await self._send(script, batch, messages, answers)
                 except BrokerClosed:
                     raise
                 except BrokerError as error:  # later ones are not sent, so that none overtakes
                     kind = Blocked if isinstance(error, NotWriting) else Unavailable
-                    for at in (*places, *range(place + 1, len(messages))):
+                    for at in (*batch, *range(place + 1, len(messages))):
                         unknown = isinstance(error, Cut) and at <= place
                         answers[at] = _error(OutcomeUnknown if unknown else kind, error, messages[at])
                     break
-                if script is _PUBLISH:
-                    self._ceiling = None
-                for at, why in failures:
-                    answers[places[at]] = self._refusal(text(why), messages[places[at]])
-                places, arguments, size = [], [], 0
+                size = 0
         return answers
 
-    def _arguments(self, m: Outgoing) -> tuple[Argument, ...]:
+    async def _send(
+        self,
+        script: Script,
+        batch: dict[int, _Arguments],
+        messages: Sequence[Outgoing],
+        answers: list[PublishError | None],
+    ) -> None:
+        """Move the messages from `batch` to `answers`. The server refuses a script as a whole for one value or key, so
+        the messages are then sent again without it."""
+        by_name = False
+        while batch:
+            part = batch
+            if by_name:
+                name = next(iter(batch.values()))[0]
+                part = {at: one for at, one in batch.items() if one[0] == name}
+            names = {one[0] for one in part.values()}
+            places = list(part)
+            try:
+                keys = [key for name in names for key in (name, LATER + name)]
+                for at, why in await self._client.run(script, keys, *chain.from_iterable(part.values())):
+                    answers[places[at]] = self._refusal(text(why), messages[places[at]])
+                if script is _PUBLISH:
+                    self._ceiling = None
+            except Oversized as error:
+                # A name is also a part of a key, which is longer.
+                places = [at for at, one in part.items() if error.size <= max(map(len, (*one, LATER + one[0])))]
+                for at in places:
+                    answers[at] = _error(TooLarge, error, messages[at])
+            except Forbidden as error:
+                if len(names) > 1:
+                    by_name = True
+                    continue
+                await self._client.run(script, ())  # raises unless the name is the reason
+                for at in places:
+                    answers[at] = _error(Rejected, error, messages[at])
+            for at in places:
+                del batch[at]
+
+    def _arguments(self, m: Outgoing) -> _Arguments:
         if len(m.body) > self._max_body and not m.stored:
             why = f"its body has {len(m.body)} bytes, and the limit is max_body={self._max_body}"
             raise TooLarge(why, name=m.name, message_id=m.message_id)
         message_id, key, headers = raw(m.message_id), b"" if m.key is None else b"k" + raw(m.key), packed(m.headers)
-        pause = math.ceil(m.delay * 1000) if m.delay > 0 else b"0"
+        pause = b"%d" % math.ceil(m.delay * 1000) if m.delay > 0 else b"0"
         return _key_of(m.name), pause, b"1" if m.kept else b"0", message_id, key, headers, m.body
 
     def _refusal(self, why: str, message: Outgoing) -> PublishError:
         if not why:
             return _error(Unroutable, "no group has subscribed to this name", message)
+        if why.endswith("NODELAY"):
+            return _error(Rejected, "a channel has no delays", message)
         if why.startswith("WRONGTYPE"):
             why = "the key of this name holds something else than a stream; use another name or another database"
-        return _error(Rejected, f"{self._client.server}: {why}", message)
+            return _error(Rejected, f"{self._client.server}: {why}", message)
+        error = answered(why, self._client.server)
+        return _error(Unavailable if error.transient else Rejected, str(error), message)

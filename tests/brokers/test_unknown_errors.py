@@ -15,6 +15,7 @@ from streamfw_kafka import errors as kafka
 from streamfw_mysql import errors as mysql
 from streamfw_postgres import errors as postgres
 from streamfw_rabbit import errors as rabbit
+from streamfw_redis import errors as redis
 from streamfw_sqlite import errors as sqlite
 from tests.helpers import eventually, pumps_of
 
@@ -41,6 +42,7 @@ CASES = {
         "42601",
     ),
     "rabbit": (lambda code: rabbit.translated(ConnectionClosed(code, "odd"), "it"), 599, 403),
+    "redis": (lambda code: redis.answered(f"{code} odd", "it"), "TRYAGAIN", "NOPERM"),
     "sqlite": (of_sqlite, 99, sqlite3.SQLITE_CORRUPT),
 }
 

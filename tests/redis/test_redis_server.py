@@ -4,13 +4,16 @@ import asyncio
 import re
 import subprocess
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Annotated
 
 import pytest
 
 from streamfw import App, DeadLetter, Publisher, Retry, SyncPublisher, subscriber
 from streamfw.broker import Subscription
-from streamfw.errors import Blocked, BrokerRefused, OutcomeUnknown, Rejected, Unavailable
+from streamfw.config.brokers import make_broker
+from streamfw.errors import Blocked, BrokerRefused, OutcomeUnknown, Rejected, TooLarge, Unavailable
+from streamfw.outcome import ACK, RELEASE
 from streamfw.testing.conformance._kit import numbered, outgoing
 from streamfw_redis import Channel, RedisBroker
 from tests.helpers import eventually
@@ -27,7 +30,7 @@ from .kit import broker_of, member
         ("redis://", "no host"),
         ("redis://h/s3cret", "the number of a database"),
         ("redis://h/1/2", "one db belongs"),
-        ("redis://a,b", "Cluster and Sentinel are not supported"),
+        ("redis://a,b", "Cluster is not supported"),
         ("redis://s3cret@h", "without a password"),
         ("redis://:s3cret/x@h", "percent-encoded"),
         ("redis://:s3cret@h?leas=1", "did you mean 'lease'"),
@@ -35,12 +38,49 @@ from .kit import broker_of, member
         ("redis://h?ca=x.pem", "write rediss://"),
         ("rediss://h?ca=missing.pem", "cannot be read"),
         ("redis://:s3cret@h?password_file=x", "give only one"),
+        ("redis://h?ssl_cert_reqs=none", "without TLS"),
+        ("rediss://h?ssl_cert_reqs=no", "one of none, optional, required"),
+        ("rediss://h?ssl_ca_certs=a&ca=b", "twice"),
+        ("unix://run/redis.sock", "absolute path"),
+        ("unix://:s3cret/x@/run/redis.sock", "percent-encoded"),
+        ("redis://h?sentinel_password=s3cret", "without sentinels"),
+        ("sentinel://:s3cret@a;sentinel://:s3cret@b", "master_name is needed"),
+        ("sentinel://:s3cret@a;sentinel://:other@b?master_name=m", "differ in their login"),
+        ("sentinel://:s3cret/x@a;sentinel://:s3cret/x@b?master_name=m", "percent-encoded"),
+        ("redis+sentinel://a/m?sentinel_password=x&s3cret", "written %26"),
     ],
 )
 def test_a_wrong_url(url, says):
     with pytest.raises(ValueError, match=says) as error:
         RedisBroker(url)
     assert "s3cret" not in str(error.value)
+
+
+@pytest.mark.parametrize(
+    ("url", "address"),
+    [
+        ("valkey://:s3cret@h/2/", "h:6379/2"),
+        ("valkeys://:s3cret@h?ssl_cert_reqs=CERT_REQUIRED&health_check_interval=30&socket_timeout=5", "h:6379/0"),
+        ("unix://:s3cret@/run/r.sock?db=2", "%2frun%2fr.sock/2"),
+        ("redis+socket://:s3cret@/run/r.sock?virtual_host=2", "%2frun%2fr.sock/2"),
+        ("sentinel://:s3cret@a/1;sentinel://:s3cret@b:7/1?master_name=m", "a:26379,b:7/m/1"),
+        ("sentinel://:s3cret@a/1?master_name=m;sentinel://[::2]:7;", "[::2]:7,a:26379/m/1"),
+        ("redis+sentinel://:s3cret@a,b:7/m/1?sentinel_password=s3cret", "a:26379,b:7/m/1"),
+        ("rediss+sentinel://:s3cret@a/m", "a:26379/m/0"),
+    ],
+)
+def test_the_urls_of_other_clients(url, address):
+    broker = make_broker("brokers.default", url)
+    assert broker.address() == f"redis://{address}"
+    assert "s3cret" not in f"{broker!r} {broker.describe()} {broker._settings!r}"
+
+
+async def test_a_unix_socket(services_directory):
+    with TemporaryDirectory() as short, redis.own(services_directory, unixsocket=f"{short}/Redis.sock") as server:
+        async with RedisBroker(f"unix://:{server.password}@{short}/Redis.sock?db=2").connect() as connection:
+            assert await connection.publish([outgoing("orders")]) == [None]
+        with server.client() as client:
+            assert list(client.info("keyspace")) == ["db2"]
 
 
 def test_one_address_for_each_database():
@@ -90,6 +130,15 @@ async def test_tls(services_directory, tmp_path):
             await connection.publish([outgoing("orders", b"x")])
             source = await connection.open(Subscription("orders"))
             assert [one.body for one in await source.fetch(1, 1000)] == [b"x"]
+        url += "?ssl_certfile={cert}&ssl_keyfile={key}".format(**ours)
+        for option in (f"ssl_ca_certs={ca}", "ssl_cert_reqs=none", "ssl_cert_reqs=CERT_NONE"):
+            assert await warnings_of(f"{url}&{option}") == ["appendonly is off"]
+        misnamed = url.replace("127.0.0.1", "127.1") + f"&ssl_ca_certs={ca}"
+        with pytest.raises(BrokerRefused, match="ssl_check_hostname=false"):
+            await warnings_of(misnamed)
+        await warnings_of(f"{misnamed}&ssl_check_hostname=false")
+        with pytest.raises(BrokerRefused, match="not trusted"):
+            await warnings_of(f"{url}&ssl_cert_reqs=optional")
 
 
 async def warnings_of(url, *subscriptions):
@@ -149,8 +198,13 @@ async def test_the_documented_permissions_are_enough(own_redis, client):
         assert await letters.requeue() == 1
         with pytest.raises(Rejected, match=r"can't access|permissions"):
             await app.publish("forbidden", 1)
+        answers = await app.connection().publish([outgoing(name) for name in ("orders.dead", "forbidden") * 2])
+        assert [type(answer) for answer in answers] == [type(None), Rejected] * 2
     assert {entry["object"] for entry in client.acl_log()} == {"config|get", "forbidden"}
     assert not list(client.scan_iter("*streamfw.reply*"))
+    client.execute_command("ACL SETUSER default resetkeys ~orders")
+    async with broker_of(own_redis).connect() as connection:
+        assert type((await connection.publish([outgoing("orders")]))[0]) is Unavailable, "no message is at fault"
 
 
 async def test_a_full_server_blocks_publishers_and_lets_consumers_drain(own_redis, client):
@@ -225,6 +279,81 @@ async def test_a_key_of_another_type_fails_alone(own_redis, client):
         assert type((await connection.publish([outgoing("cache", delay=5)]))[0]) is Rejected
         with pytest.raises(BrokerRefused, match="use another name or another database"):
             await connection.open(Subscription("cache"))
+
+
+@pytest.mark.parametrize("limit", ["proto-max-bulk-len", "client-query-buffer-limit"])
+async def test_a_body_above_the_limit_of_the_server_fails_alone(own_redis, client, limit):
+    client.config_set(limit, "2mb")
+    client.execute_command("ACL SETUSER default -config")
+    sizes = [1, 3 * 2**20, 2**20, 2 * 2**20 + 1, 2, 12 * 2**20, 3]
+    async with broker_of(own_redis).connect() as connection:
+        answers = await connection.publish([outgoing("orders", bytes(size)) for size in sizes])
+    assert [type(answer) for answer in answers] == [type(None), TooLarge] * 3 + [type(None)]
+    assert limit in str(answers[1])
+    assert [len(fields[b"body"]) for _, fields in client.xrange("orders")] == sizes[::2]
+
+
+async def test_a_large_body_on_a_broken_connection_is_not_too_large(own_redis, client):
+    async with broker_of(own_redis).connect() as connection:
+        await connection.publish([outgoing("orders")])
+        client.client_pause(600_000, all=False)
+        publishing = asyncio.create_task(connection.publish([outgoing("orders", bytes(2**21))]))
+        await eventually(lambda: client.info("clients")["blocked_clients"])
+        client.client_kill_filter(_type="normal")
+        assert type((await publishing)[0]) is OutcomeUnknown
+
+
+@pytest.mark.parametrize("state", ["READONLY", "OOM", "MISCONF", "NOREPLICAS"])
+async def test_operators_can_look_while_the_server_takes_no_writes(own_redis, client, state):
+    async with member(own_redis, dead_letter="orders.dead") as one:
+        await one.send("orders", *numbered(3))
+        first, second = await one.take(2)
+        assert await one.settle([first], Retry(3600)) + await one.settle([second], DeadLetter("no")) == []
+    if state == "READONLY":
+        client.replicaof("127.0.0.1", own_redis.port)
+    elif state == "MISCONF":
+        (own_redis.home / "dump.rdb").mkdir()
+        client.config_set("save", "3600 1")
+        client.bgsave()
+        await eventually(lambda: client.info("persistence")["rdb_last_bgsave_status"] == "err")
+    else:
+        client.config_set("maxmemory" if state == "OOM" else "min-replicas-to-write", 1)
+    async with broker_of(own_redis).connect() as connection:
+        group = Subscription("orders")
+        assert [(queue.waiting, queue.delayed) for queue in await connection.queues()] == [(1, 1), (1, 0)]
+        assert len(await connection.peek(group)) == len(await connection.retries(group)) == 1
+        assert len(await (await connection.dead_letters("orders.dead")).list()) == 1
+        assert state in (await connection.check()).detail
+        assert type((await connection.publish([outgoing("orders")]))[0]) is Blocked
+
+
+async def test_scripts_use_only_the_keys_that_they_declare(own_redis, client):
+    with client.monitor() as monitor:
+        async with member(own_redis, "other", ordered_by="key") as other, member(own_redis, dead_letter="dead") as one:
+            await one.send("orders", b"x", b"y", bytes(70_000))
+            await one.send("orders", b"later", delay=0.01)
+            taken, (held,) = await one.take(4), await other.take(1)
+            await other.source._pending.store_attempts([held])
+            for entry, outcome in zip(taken, (Retry(3600), DeadLetter("no"), RELEASE, ACK), strict=True):
+                await one.settle([entry], outcome)
+            await one.connection.queues()
+            await one.connection.peek(group := one.source.subscription)
+            await one.connection.retry_now(group, [(await one.connection.retries(group))[0].message_id])
+            await (await one.connection.dead_letters("dead")).requeue()
+            await one.connection.withdraw("orders", "other")
+            client.flushall()
+            await one.source.reopen()
+        client.echo("end")
+        declared, used = set(), set()
+        while (line := monitor.connection.read_response()) and b'"ECHO"' not in line:
+            command, *words = re.findall(rb'"((?:[^"\\]|\\.)*)"', line)
+            if command in (b"EVAL", b"EVALSHA"):
+                declared = set(words[2 : 2 + int(words[1])])
+            elif b" lua]" in line and command not in (b"TIME", b"PUBSUB"):
+                keys = {key.encode() for key in client.command_getkeys(command, *words)}
+                assert keys <= declared, line
+                used |= keys
+    assert len(used) >= 16
 
 
 async def test_a_publisher_learns_whether_its_message_was_sent(own_redis):

@@ -222,6 +222,65 @@ async def test_a_new_message_needs_no_poll(own_redis, client):
             assert bodies(await one.take(1)) == [body]
 
 
+async def test_returned_entries_need_no_poll(own_redis):
+    async with member(own_redis) as busy, member(own_redis, settings={"poll": 600}) as free:
+        sent = await busy.send("orders", *numbered(2))
+        taken = await busy.take(2)
+        await free.expect_nothing(0.05)
+        await busy.settle(taken[:1], RELEASE)
+        assert ids(await free.take(1)) == sent[:1]
+        await free.expect_nothing(0.05)
+        await busy.close()
+        assert ids(await free.take(1)) == sent[1:]
+
+
+async def test_many_subscribers_share_a_few_connections(own_redis, client):
+    app, names = App(broker=broker_of(own_redis, poll=600)), [f"orders{number}" for number in range(158)]
+    handled, go_on = asyncio.Queue(), asyncio.Event()
+
+    async def ship(number: int) -> None:
+        handled.put_nowait(number)
+        if number < 0:
+            await go_on.wait()
+
+    for name in names:
+        app.subscriber(name, workers=1)(ship)
+    before = client.info("stats")["total_connections_received"]
+    async with app.running():
+        await app.publish_many(names[0], [-1] * 500)
+        assert await handled.get() == -1
+        await asyncio.gather(*[app.publish_many(name, range(3)) for name in names[1:]])
+        await eventually(lambda: handled.qsize() == 3 * 157)
+        await app.publish(names[1], 0)
+        await eventually(lambda: handled.qsize() == 3 * 157 + 1)
+        go_on.set()
+        await eventually(lambda: handled.qsize() == 3 * 157 + 500)
+    assert client.info("stats")["total_connections_received"] - before <= 5
+
+
+async def test_a_message_for_an_idle_source_costs_one_blocking_read(own_redis, client):
+    async with member(own_redis, settings={"poll": 600}) as one:
+        other = await one.connection.open(Subscription("other"))
+        fetching = asyncio.create_task(other.fetch(1, 1000))
+        watcher = one.connection._watcher
+
+        def is_idle():
+            watched = len(watcher._reading) == 7 and not watcher._woken and not watcher._rings
+            return watched and client.info("clients")["blocked_clients"]
+
+        await one.expect_nothing(0)
+        await eventually(is_idle)
+        client.config_resetstat()
+        for body in numbered(10):
+            client.xadd("orders", {"body": body})
+            await one.acknowledge(await one.take(1))
+            await one.expect_nothing(0)
+            await eventually(is_idle)
+        assert (calls(client)["xread"], calls(client)["xadd"]) in ((10, 10), (11, 10))  # one may be counted at its end
+        await other.stop()
+        await fetching
+
+
 async def test_entries_of_other_clients(own_redis, client):
     client.xadd("orders", {"id": 7, "item": b"t\xffa"}, id="5-1")
     client.xadd("orders", {"tenant": "acme", "body": "1", "streamfw-attempts": "-x", "streamfw-headers": b"\xc1"})

@@ -31,7 +31,8 @@ DURABLE = {"appendonly": "yes", "appendfsync": "always"}
 
 class Redis(Service):
     """A server with a password. `settings`: its configuration, with "_" for "-". With `tls_cert_file`, it speaks only
-    TLS. `TEST_REDIS_SERVER` names another program, such as ``valkey-server``."""
+    TLS. With `sentinel monitor`, it is a sentinel. `TEST_REDIS_SERVER` names another program, such as
+    ``valkey-server``."""
 
     def __init__(self, home: Path, **settings: object) -> None:
         super().__init__(home)
@@ -66,11 +67,12 @@ class Redis(Service):
         ports = {"port": 0, "tls_port": port} if "tls_cert_file" in self._settings else {"port": port}
         settings = {"bind": "127.0.0.1", **ports, "requirepass": self.password, "save": '""', **self._settings}
         (self.home / "conf").write_text("".join(f"{k.replace('_', '-')} {v}\n" for k, v in settings.items()))
+        mode, ready = (["--sentinel"], "+monitor") if "sentinel monitor" in settings else ([], "Server initialized")
         with (self.home / "log").open("wb") as log:
-            self.process = subprocess.Popen([program, "conf"], cwd=self.home, stdout=log, process_group=0)
+            self.process = subprocess.Popen([program, "conf", *mode], cwd=self.home, stdout=log, process_group=0)
         (self.home / "pid").write_text(str(self.process.pid))
         while self.process.poll() is None:
-            if "Server initialized" in (self.home / "log").read_text():
+            if ready in (self.home / "log").read_text():
                 with suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=10):
                     return True
             time.sleep(0.005)

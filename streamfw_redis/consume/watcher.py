@@ -1,0 +1,125 @@
+"""One blocking ``XREAD`` that wakes all idle sources of a connection.
+
+Theory of operation
+    A source that finds nothing more names the last id of each of its streams. The read returns the first entry behind
+    one of them, and the watcher wakes that source. It goes on watching behind that entry, so a source that is idle
+    again after one message costs nothing more. If a second entry comes first, the source is busy and is left out.
+
+    A blocked read cannot be changed. If it does not cover what a source names, an entry in the watcher's own stream,
+    the bell, ends it. ``CLIENT UNBLOCK`` would need the rights of an administrator.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Final, TypeAlias
+
+from streamfw.brokerkit.cancellation import ended
+from streamfw.errors import BrokerError
+from streamfw_redis.client import Client, Script
+from streamfw_redis.wire import Socket, pack
+
+__all__ = ["Watcher"]
+
+_Id: TypeAlias = tuple[int, ...]
+_Wake: TypeAlias = Callable[[float], None]
+_BLOCK: Final = 20  # seconds of one XREAD
+_RINGING: Final = 0.5  # seconds until the bell expires; a source that a late read has missed rings again at its poll
+_RING: Final = Script("call('XADD', KEYS[1], 'MAXLEN', 1, '*', '', ''); call('PEXPIRE', KEYS[1], ARGV[1])")
+
+
+def _id(text: bytes) -> _Id:
+    return tuple(map(int, text.split(b"-")))
+
+
+class Watcher:
+    """A source is known by its function `wake`, which takes the seconds until it should look."""
+
+    def __init__(self, client: Client) -> None:
+        self._client, self._bell = client, b"streamfw:bell:" + secrets.token_hex(8).encode()
+        self._positions: dict[_Wake, dict[bytes, _Id]] = {}
+        self._woken: set[_Wake] = set()
+        self._reading: dict[bytes, _Id] = {}  # by the read that is under way
+        self._socket: Socket | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._rings: set[asyncio.Task[None]] = set()
+        self._rung_at, self._is_ringing = 0.0, False
+        self._heard: _Id = (0, 0)  # the last entry of the bell
+
+    def watch(self, wake: _Wake, streams: Sequence[bytes], last_ids: Sequence[bytes]) -> None:
+        """Wake a source once, when one of its streams has an entry behind its last id."""
+        self._positions[wake] = positions = dict(zip(streams, map(_id, last_ids), strict=True))
+        self._woken.discard(wake)
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._run(), name="streamfw xread")
+            return
+        reading, now = self._reading, time.monotonic()
+        if not reading or (self._is_ringing and now < self._rung_at + _RINGING):
+            return
+        if any(stream not in reading or reading[stream] > at for stream, at in positions.items()):
+            self._rung_at, self._is_ringing = now, True
+            self._rings.add(ring := asyncio.create_task(self._ring(), name="streamfw bell"))
+            ring.add_done_callback(self._rings.discard)
+
+    def forget(self, wake: _Wake) -> None:
+        """Stop watching for a source."""
+        self._positions.pop(wake, None)
+        self._woken.discard(wake)
+
+    async def _ring(self) -> None:
+        try:
+            await self._client.run(_RING, (self._bell,), int(_RINGING * 1000))
+        except BrokerError:
+            self._disconnect()
+
+    async def _run(self) -> None:
+        try:
+            while self._positions:
+                if self._socket is None or self._socket.broken:
+                    self._socket, self._heard = await self._client.connect(), (0, 0)
+                self._reading = reading = {self._bell: self._heard}
+                self._is_ringing = False
+                for positions in self._positions.values():
+                    for stream, at in positions.items():
+                        reading[stream] = min(at, reading.get(stream, at))
+                ids = [b"%d-%d" % at for at in reading.values()]
+                command = pack(("XREAD", "BLOCK", _BLOCK * 1000, "COUNT", 1, "STREAMS", *reading, *ids))
+                answer = await self._client.ask(self._socket, command, wait=_BLOCK)
+                found = {stream: _id(entries[0][0]) for stream, entries in answer or ()}
+                self._heard = found.pop(self._bell, self._heard)
+                if found:
+                    self._wake(found)
+        except BrokerError:  # the next claims report it, and a source whose stream is the cause does not return
+            self._disconnect()
+            for wake in list(self._positions):
+                self.forget(wake)
+                wake(1.0)
+        finally:
+            self._reading = {}
+
+    def _wake(self, found: dict[bytes, _Id]) -> None:
+        for wake, positions in list(self._positions.items()):
+            if new := {stream: found[stream] for stream, at in positions.items() if found.get(stream, at) > at}:
+                if wake in self._woken:
+                    self.forget(wake)
+                else:
+                    positions.update(new)
+                    self._woken.add(wake)
+                    wake(0.0)
+
+    def _disconnect(self) -> None:
+        if self._socket is not None:
+            self._socket.drop()
+
+    async def close(self) -> None:
+        """End the read, and remove the bell."""
+        await ended([*self._rings, *([self._task] if self._task else [])])
+        self._disconnect()
+        if self._rung_at and not self._client.closed:
+            with suppress(BrokerError, TimeoutError):
+                async with asyncio.timeout(1.0):
+                    await self._client.call("UNLINK", self._bell)
