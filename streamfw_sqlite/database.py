@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import logging
+import sqlite3
 from collections.abc import Callable
 from typing import TypeVar
 
 from streamfw.brokerkit.leases.table import Failure
-from streamfw.errors import BrokerError
+from streamfw.errors import BrokerError, BrokerRefused
 from streamfw.sql.database import Database, Work
 from streamfw.store.transactions import Terms
 
@@ -28,6 +29,11 @@ class SqliteDatabase(Database):
     dialect, log = SqliteDialect(), logging.getLogger("streamfw.sqlite")
 
     def __init__(self, settings: Settings, changed: Callable[[], None]) -> None:
+        if sqlite3.sqlite_version_info < (3, 32):
+            old = f"Python's library SQLite {sqlite3.sqlite_version} is too old: upgrade it to 3.32 or later"
+            if sqlite3.sqlite_version_info < (3, 24):  # it has no upsert
+                raise BrokerRefused(old)
+            self.log.warning("%s, or large batches and your own tables may fail", old)
         files = Files(settings.path)
         self._reader, self._writer = Worker(settings, files), Worker(settings, files, changed)
         self.turns = Turns(settings, self._writer)

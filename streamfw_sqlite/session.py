@@ -7,13 +7,20 @@ import os
 import sqlite3
 import time
 from collections.abc import Collection, Mapping, Sequence
-from typing import ClassVar, TypeVar, cast
+from typing import ClassVar, Final, TypeVar, cast
 
+from streamfw.brokerkit import header_column
+from streamfw.message import Outgoing
 from streamfw.sql.database import Dialect, Record, Work
+from streamfw.sql.queues import text_mistake
+from streamfw.sql.rows import as_bytes
 
 __all__ = ["SqliteDialect", "is_file", "perform"]
 
 T = TypeVar("T")
+_MOST_VARIABLES: Final = 500  # of one list; some builds allow 999 in a statement
+_PAGE: Final = 4096
+_ROOM: Final = b" " * 16  # as long as the token and the time of a lease
 
 
 class SqliteDialect(Dialect):
@@ -26,6 +33,10 @@ class SqliteDialect(Dialect):
         "table": "",
         "keyed": "without rowid",
     }
+    unpadding = (
+        f"headers = case when substr(headers, -{len(_ROOM)}) = x'{_ROOM.hex()}' "
+        f"then substr(headers, 1, length(headers) - {len(_ROOM)}) else headers end, "
+    )
 
     def quoted(self, name: str) -> str:
         """See `Dialect.quoted`. In double quotes, the name of a dropped column would count as a string."""
@@ -37,10 +48,20 @@ class SqliteDialect(Dialect):
         return f"on conflict ({', '.join(key)}) do {f'update set {changes}' if changes else 'nothing'}"
 
     def not_among(self, column: str, values: Collection[object]) -> tuple[str, list[object]]:
-        """See `Dialect.not_among`. A statement can have 32,766 values."""
-        if len(values) < 1000 or not all(isinstance(value, str | int) for value in values):
+        """See `Dialect.not_among`. JSON has no bytes, and neither JSON nor a variable has text that is not UTF-8."""
+        broken = {one for one in values if isinstance(one, str) and text_mistake(one)}
+        if len(values) <= _MOST_VARIABLES and not broken:
             return super().not_among(column, values)
-        return f"{column} not in (select value from json_each(?))", [json.dumps(list(values))]
+        raw = broken | {one for one in values if isinstance(one, bytes)}
+        others = "not in (select value from json_each(?))"
+        lists = [one for one in values if one not in raw], [as_bytes(one).hex().upper() for one in raw]
+        return f"({column} {others} and hex({column}) {others})", [json.dumps(one) for one in lists]
+
+    def stored_headers(self, message: Outgoing) -> bytes | None:
+        """See `Dialect.stored_headers`. SQLite writes a whole row again if an update changes its size, and otherwise
+        only the pages that differ. So spaces after the JSON keep the room for the lease of a large message."""
+        headers = header_column.encode(message.headers)
+        return headers if len(message.body) < _PAGE else (headers or b"{}") + _ROOM
 
     def refusal(self, error: Exception) -> str | None:
         """See `Dialect.refusal`."""

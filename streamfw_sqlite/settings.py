@@ -17,7 +17,11 @@ __all__ = ["DRIVERS", "Settings", "Synchronous", "parsed"]
 DRIVERS: Final = ("pysqlite", "aiosqlite")
 Synchronous: TypeAlias = Literal["full", "normal"]
 _RANGES: Final = {"lease": (SHORTEST, LONGEST), "busy_timeout": (0.1, 3600), "max_body": (1, 512 * 1024 * 1024)}
-_LOG_LIMIT: Final = f"pragma journal_size_limit = {64 * 1024 * 1024}"  # otherwise the log never shrinks
+_PRAGMAS: Final = (
+    "pragma foreign_keys = on",
+    "pragma fullfsync = on",  # on macOS, a plain fsync leaves the data in the drive's cache
+    f"pragma journal_size_limit = {64 * 1024 * 1024}",  # otherwise the log never shrinks
+)
 _FORM: Final = "write sqlite:///relative/path.db or sqlite:////absolute/path.db"
 
 
@@ -33,7 +37,7 @@ class Settings(BrokerOptions, frozen=True, kw_only=True):
     @property
     def pragmas(self) -> list[str]:
         """The settings of each connection."""
-        return [f"pragma synchronous = {self.synchronous}", "pragma foreign_keys = on", _LOG_LIMIT]
+        return [f"pragma synchronous = {self.synchronous}", *_PRAGMAS]
 
     def __post_init__(self) -> None:
         refuse(range_mistakes(self, _RANGES, ("max_body",)))

@@ -85,11 +85,12 @@ class Dialect(ABC):
     - `lock`, `skip_locked`, `latest`: endings of a query that locks its rows, passes over locked ones, or reads what is
       committed even in a transaction with an older snapshot.
     - `longest_name`: bytes of the name of a queue, group or schedule.
+    - `unpadding`: assignments of a claim that remove the padding of `stored_headers`, each with a comma after it.
     """
 
     types: ClassVar[Mapping[str, str]]
     partial_indexes = True
-    lock = skip_locked = latest = ""
+    lock = skip_locked = latest = unpadding = ""
     longest_name: int | None = None
 
     @abstractmethod

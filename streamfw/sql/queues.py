@@ -7,7 +7,6 @@ from functools import partial
 from typing import Final
 
 from streamfw.broker import REPLY_PREFIX
-from streamfw.brokerkit import header_column
 from streamfw.brokerkit.leases.rows import new_token
 from streamfw.errors import PublishError, Rejected, TooLarge, Unroutable
 from streamfw.message import Outgoing
@@ -130,7 +129,7 @@ class Queues:
                 groups = known[one.name] = known.get(one.name) or await self.groups(session, one.name, one.kept)
                 if one.kept or any(groups):
                     due = now + int(one.delay * SECOND) + 1 if one.delay else None
-                    content = one.message_id, one.key, header_column.encode(one.headers), one.body
+                    content = one.message_id, one.key, self.dialect.stored_headers(one), one.body
                     copies = copies_of(groups)
                     rows += [(consumer, due, one.priority, now, copies, *content) for consumer in groups.values()]
                 else:

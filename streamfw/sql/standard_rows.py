@@ -7,7 +7,8 @@ pause of an ordered row is a lease without an owner instead, which holds its key
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import cached_property
 from typing import Final, cast
 
 from streamfw.brokerkit import header_column
@@ -33,9 +34,12 @@ class StandardRows(SqlRows):
         "case when length(body) <= ? then body end, message_id, message_key, attempts, created, headers, priority, "
         f"{_RECOVERED}, id"
     )
-    _also_leased = f"recovered = {_RECOVERED}, "
     _look_at = 0.0
     _passed_keys: PassedKeys | None = None
+
+    @cached_property
+    def _also_leased(self) -> str:  # type: ignore[override]
+        return f"{self._dialect.unpadding}recovered = {_RECOVERED}, "
 
     @property
     def consumer(self) -> int:
@@ -93,6 +97,14 @@ class StandardRows(SqlRows):
             )
             for body, message_id, key, attempts, created, headers, priority, recovered, row_id in records
         ]  # fmt: skip
+
+    def _fenced(self, rows: Sequence[TableRow]) -> Iterator[tuple[str, list[object]]]:
+        """A row lock leaves no token. A unique request that takes over a row changes its `created`."""
+        yield from super()._fenced([row for row in rows if row.fences])
+        for some in chunks([row for row in rows if not row.fences]):
+            where, ids = self.layout.among([row.id for row in some])
+            times = {round(row.timestamp * SECOND) for row in some}
+            yield f"{where} and created in ({slots(times)})", [*ids, *times]
 
     async def _end(self, session: Session, kind: int, endings: Sequence[Ending[TableRow]]) -> None:
         if kind == DEAD:

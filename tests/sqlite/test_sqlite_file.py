@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import sqlite3
 
 import pytest
 
@@ -9,7 +10,7 @@ from streamfw import App
 from streamfw.broker import Settlement, Subscription, Waiting
 from streamfw.config.brokers import make_broker
 from streamfw.errors import BrokerRefused, ConfigError, Unavailable
-from streamfw.message import Outgoing
+from streamfw.message import Headers, Outgoing
 from streamfw.outcome import ACK, Retry
 from streamfw_sqlite import SqliteBroker
 from streamfw_sqlite.worker import Worker
@@ -216,3 +217,26 @@ async def test_a_claim_does_not_overtake_a_row_that_leaves_meanwhile(file, monke
 
         monkeypatch.setattr(source.rows, "claim", overtaken)
         assert [one.body for one in await source.fetch(2, 10**9)] == [b"3"]
+
+
+@pytest.mark.parametrize("headers", [{}, {"tenant": "a" * 200}])
+async def test_the_claim_of_a_large_body_does_not_write_it_again(file, headers):
+    body = os.urandom(2**20)
+    async with file.broker().connect() as connection:
+        await connection.publish([Outgoing(name="q", body=body, message_id="m", headers=Headers(headers))])
+        source = await connection.open(Subscription("q"))
+        file.rows("pragma wal_checkpoint(truncate)")
+        (delivery,) = await source.fetch(1, 2**30)
+        assert os.stat(f"{file.path}-wal").st_size < len(body) / 10
+        assert (delivery.body, dict(delivery.headers)) == (body, headers)
+        assert await connection.database.rows("pragma fullfsync") == [(1,)]
+
+
+async def test_an_old_library_is_named(file, monkeypatch, caplog):
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 31, 1))
+    async with file.broker().connect():
+        assert "upgrade it to 3.32" in caplog.text
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 22, 0))
+    with pytest.raises(BrokerRefused, match=r"upgrade it to 3\.32"):
+        async with file.broker().connect():
+            pass

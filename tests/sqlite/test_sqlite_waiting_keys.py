@@ -1,11 +1,14 @@
 """Ordered claims beside keys that wait in the table, and the messages that were kept for the first groups."""
 
+import sqlite3
+
 import pytest
 
 from streamfw import App, Limit, Message, Retry, subscriber
 from streamfw.broker import Settlement, Subscription, Waiting
 from streamfw.message import Outgoing
 from streamfw.outcome import ACK
+from streamfw_sqlite import QueueTable
 from tests.helpers import eventually
 
 
@@ -97,3 +100,25 @@ async def test_messages_that_went_back_for_their_limit_still_show_in_the_state(f
         await eventually(lambda: file.rows("select attempts, due > 0 from streamfw_message") == [(0, 1)] * 2)
         (state,) = app.health().states.values()
         assert (state.state, state.reason, state.ok) == ("limited", "2 messages waiting for a limit", True)
+
+
+@pytest.mark.parametrize("count", [2, 1200])
+@pytest.mark.parametrize("key", ["'k' || id", "id", "cast(id as blob)", "cast(x'ff' || id as text)", "char(0) || id"])
+async def test_any_number_and_kind_of_held_keys_fits_one_statement(file, key, count):
+    file.script(f"""create table job (id integer primary key, lane, until real, body blob default '1');
+    with recursive n (id) as (select 1 union all select id + 1 from n where id < {count})
+    insert into job (id, lane, until) select id, {key}, 9e9 from n;
+    insert into job (lane) select lane from job;
+    insert into job (lane) values ('free')""")
+    table, seen = QueueTable("job", id="id", key="lane", leased_until="until", payload="body"), []
+
+    @subscriber(table, ordered_by="key")
+    async def work(message: Message):
+        seen.append(message.key)
+
+    async with App(work, broker=file.broker()).running() as app:
+        writer = app.connection().database.turns.writer
+        await writer.call(lambda: writer.connection.setlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER, 999))
+        file.script("insert into job (lane) values ('later')")
+        await eventually(lambda: "later" in seen)
+    assert seen == ["free", "later"]
