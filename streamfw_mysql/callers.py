@@ -24,11 +24,14 @@ from .queues import PacketQueues
 from .schema import migrated
 from .session import NOW, MySqlSession
 from .settings import Settings
-from .transaction import FROM_UTC, IDENTITY, TO_UTC
+from .transaction import FROM_OURS, IDENTITY, TO_OURS
 
 __all__ = ["CallerTransaction"]
 
-_FACTS: Final = f"select {IDENTITY}, {NOW}, @@autocommit, @@max_allowed_packet"
+# Whether the session's variables would disturb the statements for the standard tables.
+_UNUSUAL: Final = """find_in_set('ORACLE', @@sql_mode) or find_in_set('EMPTY_STRING_IS_NULL', @@sql_mode)
+  or @@sql_safe_updates or @@sql_select_limit < 1e9 or coalesce(@@character_set_results, 'utf8mb4') <> 'utf8mb4'"""
+_FACTS: Final = f"select {IDENTITY}, {NOW}, @@autocommit, @@max_allowed_packet, {_UNUSUAL} limit 1"
 _NO_TABLE: Final = 1146
 
 
@@ -50,28 +53,28 @@ class CallerTransaction(CallerUnit):
         for caller in self._callers:
             driver = await caller.driver()
             session = MySqlSession(partial(send_on, driver))
-            ((identity, now, autocommit, packet),) = await session.rows(_FACTS)
+            ((identity, now, autocommit, packet, unusual),) = await session.rows(_FACTS)
             session.note_time(now)
             if identity in self._accepted or await self._is_ours(session, identity):
                 if autocommit:
                     await session.flush("do 0")  # an error may have ended the transaction, and brings no status
                     if not getattr(driver, "server_status", 0) & 1:
                         raise no_transaction()
-                return await self._store(session, messages, packet)
+                return await self._store(session, messages, packet, unusual)
         raise ValueError(
             f"using=: this transaction is in another database than {self._settings.address}: name the transaction's "
             "broker with broker=, or send the message on from there with App(outbox=)"
         )
 
-    async def _store(self, session: MySqlSession, messages: Sequence[Outgoing], packet: int) -> Answers:
+    async def _store(self, session: MySqlSession, messages: Sequence[Outgoing], packet: int, unusual: bool) -> Answers:
         queues = PacketQueues(MySqlDialect(), self._settings.max_body, lambda names: None, packet, self._inserts)
-        if own := any(self._inserts.routes.table_of(one.name) for one in messages):
-            await session.flush(TO_UTC)
+        if switches := unusual or any(self._inserts.routes.table_of(one.name) for one in messages):
+            await session.flush(TO_OURS)
         try:
             answers = await queues.store(session, messages)
             await session.flush()
         finally:
-            await session.flush(*[FROM_UTC] * own)
+            await session.flush(*[FROM_OURS] * switches)
         return answers
 
     async def _is_ours(self, session: MySqlSession, identity: str) -> bool:

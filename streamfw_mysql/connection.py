@@ -38,7 +38,7 @@ class MySqlConnection(SqlStore, SqlConnection):
     async def begin(self) -> None:
         """See `Connection.begin`."""
         packet = await self.database.begin()
-        await self.database.check_xa()
+        await self.database.check_cluster()
         self.standard = PacketQueues(self.database.dialect, self._settings.max_body, self.wake, packet, self._inserts)
         if self._settings.auto_migrate:
             await migrated(self.database)

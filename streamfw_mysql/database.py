@@ -12,7 +12,9 @@ import asyncio
 import logging
 import math
 import random
+import re
 import time
+from contextlib import suppress
 from typing import Final, TypeVar
 
 from streamfw.brokerkit.leases.table import Failure
@@ -23,6 +25,7 @@ from streamfw.store.watch import SilenceCheck
 
 from .dialect import MySqlDialect, dialect_of
 from .errors import DEADLOCK, Lost, failure, number
+from .link import Undecodable
 from .login import Login
 from .pool import Pool
 from .session import MySqlSession
@@ -34,7 +37,18 @@ __all__ = ["SESSIONS", "MySqlDatabase"]
 T = TypeVar("T")
 SESSIONS: Final = 4
 """Shared sessions for claims, settlements and publishing. One more renews."""
-_OWN: Final = f"{UTC}, innodb_lock_wait_timeout = 1, lock_wait_timeout = 1"
+# MariaDB's limits for idle transactions would replace wait_timeout.
+_OWN: Final = f"""{UTC}, innodb_lock_wait_timeout = 1, lock_wait_timeout = 1
+  /*M! , idle_transaction_timeout = 0, idle_readonly_transaction_timeout = 0, idle_write_transaction_timeout = 0 */"""
+_TEMPORARY_TABLES: Final = "/*!80029 , xa_detach_on_prepare = off */"  # or MySQL refuses them in XA transactions
+_CLUSTERS: Final = {
+    ("wsrep_on", "ON"): "Galera",
+    ("group_replication_single_primary_mode", "OFF"): "Group Replication with several primaries",
+}
+_UNSUPPORTED: Final = (
+    "%s is not supported: its locks do not reach every node or shard. Unless all connections lead to one primary, "
+    "messages can be handled twice, out of order, or be lost"
+)
 _HANDLERS_IDLE: Final = 8 * 3600
 
 
@@ -52,13 +66,21 @@ class MySqlDatabase(Database):
         self.handlers = Pool(self.login, settings.pool_size, _HANDLERS_IDLE, "autocommit = 0")
         self.size, self.silence = settings.pool_size, SilenceCheck(self.timeout)
         self.lenders: set[object] = set()  # ORMs that are known to use this database
-        self.has_xa = True
+        self.has_xa, self.setup = True, "set autocommit = 0"  # the first statement of a handler's transaction
         self._untold: BrokerError | None = None
 
-    async def check_xa(self) -> None:
-        """Find out whether the server has XA transactions. Clusters of Galera have none."""
+    async def check_cluster(self) -> None:
+        """Warn about servers that are not supported, and find out whether there are XA transactions."""
+        names = [name for name, _ in _CLUSTERS]
+        variables = await self.rows("show variables where variable_name in (?, ?)", names)
+        clusters = [_CLUSTERS.get((name, value)) for name, value in variables]
+        for cluster in filter(None, [*clusters, *re.findall("Vitess|PlanetScale", self.login.version)[:1]]):
+            self.log.warning(_UNSUPPORTED, cluster)
         link, name = await self.shared.take(), f"'streamfw {random.getrandbits(64)}'"
         try:
+            with suppress(BrokerRefused):  # it needs the right session_variables_admin
+                await link.run(f"set autocommit = 1 {_TEMPORARY_TABLES}")
+                self.setup = f"set autocommit = 0 {_TEMPORARY_TABLES}"
             await link.run(f"xa start {name}; xa end {name}; xa rollback {name}")
         except BrokerRefused as error:
             link.abort()
@@ -104,7 +126,8 @@ class MySqlDatabase(Database):
                 return await self._once(pool, work, writes)
             except BrokerUnavailable as error:
                 pool.check_open()  # closing has ended the statement
-                again = number(error) == DEADLOCK or (waits and failure(error) == "locked")
+                again = number(error) == DEADLOCK or isinstance(error, Undecodable)
+                again = again or (waits and failure(error) == "locked")
                 if not again or time.monotonic() > until:
                     raise
             await asyncio.sleep(random.uniform(0.001, 0.02))

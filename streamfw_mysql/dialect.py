@@ -90,7 +90,7 @@ def dialect_of(version: str) -> MySqlDialect:
 
 
 def _text(value: str) -> str:
-    return f"'{value}'" if _PLAIN(value) else f"_utf8mb4 x'{value.encode().hex()}'"
+    return f"'{value}'" if _PLAIN(value) else f"_utf8mb4 x'{value.encode('utf-8', 'surrogateescape').hex()}'"
 
 
 def _duration(value: timedelta) -> str:

@@ -59,8 +59,8 @@ _TRANSIENT: Final = (
 # Wrong SQL, a missing table or right. Not every driver has the SQLSTATE, whose class is 42 for all of those.
 _WRONG_SQL: Final = (1054, 1064, 1146)
 _DATA: Final = (
-    *(1048, 1062, 1452, 1526, 1644, 3819, 4025),  # constraints, partitions, triggers
-    *(1264, 1265, 1292, 1364, 1366, 1406, 1906, 3105, 3140),  # values
+    *(1048, 1062, 1451, 1452, 1526, 1644, 3819, 4025),  # constraints, partitions, triggers
+    *(1242, 1264, 1265, 1292, 1364, 1366, 1406, 1690, 1906, 3105, 3140, 3141),  # values
     *(1267, 1270, 1271, 1300, 1977, 3854, 3988),  # text that a character set lacks
 )
 
@@ -102,6 +102,8 @@ def translated(error: BaseException, doing: str) -> BrokerError:
         return BrokerRefused(f"MySQL: {doing}: {alert}; check cert and key")
     if code in _ADVICE:
         return BrokerRefused(f"{text}; {_ADVICE[code]}")
+    if code == 1146 and "streamfw_" in said:
+        return BrokerRefused(f"{text}; run `streamfw mysql migrate`")
     if is_lost(error):
         return Lost(text)
     if code in _TRANSIENT:

@@ -3,19 +3,37 @@
 from __future__ import annotations
 
 import asyncio
+import codecs
 import time
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 import asyncmy
 
-from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, UnknownRefusal
 
 from .errors import READ_ONLY, Lost, is_lost, number, translated
 
-__all__ = ["Link", "Result"]
+__all__ = ["Decoding", "Link", "Result", "Undecodable"]
 
 _ONE_PACKET: Final = 2**24 - 1
+_LENIENT: Final = codecs.CodecInfo(
+    codecs.utf_8_encode,
+    lambda raw, errors="strict": codecs.utf_8_decode(raw, "surrogateescape", True),
+    name="streamfw_utf8",
+)
+codecs.register({_LENIENT.name: _LENIENT}.get)  # asyncmy takes the name of a codec, but no error handler
+
+
+class Undecodable(BrokerUnavailable):
+    """An answer had text that is not UTF-8. Its connection is closed, and later ones can read such text."""
+
+
+class Decoding:
+    """Shared by the links to one database. MariaDB stores half surrogate pairs. After the first of those, links are
+    `lenient`: they escape such bytes, so that one row does not stop the others. That is slower."""
+
+    lenient = False
 
 
 class Result(NamedTuple):
@@ -32,8 +50,8 @@ class Link:
     `packet`: the server's ``max_allowed_packet``. `used`: the monotonic time of its last script.
     """
 
-    def __init__(self, driver: asyncmy.Connection, timeout: float) -> None:
-        self.driver = driver
+    def __init__(self, driver: asyncmy.Connection, timeout: float, decoding: Decoding) -> None:
+        self.driver, self._decoding = driver, decoding
         self._raw: Any = driver  # asyncmy has no public way to its transport and to further results
         self._timeout = timeout
         self.packet, self.used = 1 << 30, time.monotonic()
@@ -71,8 +89,10 @@ class Link:
             )
         self.used, seconds = time.monotonic(), timeout or self._timeout
         timer = asyncio.get_running_loop().call_later(seconds, self.abort)
-        results = []
+        results, lenient = list[Result](), self._decoding.lenient
         try:
+            if lenient:
+                self._decode_as(_LENIENT.name)
             await self._query(data)
             while True:
                 result = raw._result
@@ -81,18 +101,29 @@ class Link:
                     return results
                 await raw.next_result()
         except Exception as error:
+            ours = translated(error, doing)
+            if isinstance(error, UnicodeDecodeError) and not lenient:
+                self._decoding.lenient, ours = True, Undecodable(f"MySQL: {doing}: a row has text that is not UTF-8")
+            elif isinstance(ours, UnknownRefusal) and "commit" in script.split("\n;")[len(results) :][:1]:
+                ours = Lost(str(ours))  # a proxy may have lost the server's answer
             if is_lost(error):
                 self.abort()
                 if time.monotonic() - self.used >= seconds:
                     raise Lost(f"MySQL: {doing}: no answer within {seconds:g} s") from error
-            elif number(error) in READ_ONLY:  # after a failover, only a new connection leads to the primary
-                self.abort()
-            raise translated(error, doing) from error
+            elif isinstance(ours, Lost) or number(error) in READ_ONLY:
+                self.abort()  # after a failover, only a new connection leads to the primary
+            raise ours from error
         except BaseException:
             self.abort()
             raise
         finally:
             timer.cancel()
+            if lenient:
+                self._decode_as("utf8")  # for the statements of a handler
+
+    def _decode_as(self, codec: str) -> None:
+        self._raw._encoding, self._raw._last_text_meta = codec, None
+        self._raw._text_meta_cache.clear()  # it has the decoders of earlier results
 
     async def send(self, statements: Sequence[str]) -> Result:
         """See `Send`."""

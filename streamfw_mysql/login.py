@@ -16,18 +16,20 @@ from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.store.sql import in_thread
 
 from .errors import DRIVER_ERRORS, Lost, refuses_login, translated
-from .link import Link
+from .link import Decoding, Link
+from .session import USUAL
 from .settings import Settings
 
 __all__ = ["Login"]
 
 _OLDEST: Final = {"MySQL": (8, 0, 21), "MariaDB": (10, 6, 0)}  # skip locked
-# Read committed takes no gap locks, so a claim never blocks an insert. Without a strict mode, values would be cut off.
-# MariaDB would turn a long list of ids into a join, which may scan.
-_SESSION: Final = """
-set session transaction isolation level read committed;
-set session autocommit = 1, completion_type = 0, sql_safe_updates = 0, sql_select_limit = 18446744073709551615,
-  sql_mode = concat_ws(',', nullif(@@sql_mode, ''), 'STRICT_ALL_TABLES')
+# The server's init_connect runs after the handshake, and may have replaced its character set. Read committed takes no
+# gap locks, so a claim never blocks an insert. MariaDB would turn a long list of ids into a join, which may scan.
+_ISOLATION: Final = "set session transaction isolation level read committed"
+_TEXT: Final = """character_set_client = utf8mb4, character_set_results = utf8mb4,
+  collation_connection = if(@@character_set_connection = 'utf8mb4', @@collation_connection, 'utf8mb4_general_ci')"""
+_SESSION: Final = f"""{_ISOLATION};
+set session {_TEXT}, {USUAL}, autocommit = 1, completion_type = 0, unique_checks = 1, sql_big_selects = 1
   /*M! , in_predicate_conversion_threshold = 0 */;
 select version(), @@max_allowed_packet, if(@@time_zone = 'SYSTEM', @@system_time_zone, @@time_zone);
 set session """
@@ -40,7 +42,7 @@ class Login:
     """
 
     def __init__(self, settings: Settings) -> None:
-        self._settings = settings
+        self._settings, self._decoding = settings, Decoding()
         self._plain = settings.tls == "disabled"
         self._admitted = False
         self._unverified: ssl.SSLContext | None = None
@@ -54,7 +56,7 @@ class Login:
         password = await s.secret.read(s.connect_timeout)
         try:
             async with asyncio.timeout(s.connect_timeout):
-                link = Link(await self._driver(password), s.command_timeout)
+                link = Link(await self._driver(password), s.command_timeout, self._decoding)
         except TimeoutError:
             raise BrokerUnavailable(f"MySQL: {doing}: no answer within {s.connect_timeout:g} s") from None
         except BrokerError:
@@ -89,10 +91,10 @@ class Login:
             ssl_disabled=self._plain,
             client_flag=CLIENT.FOUND_ROWS,
             connect_timeout=s.connect_timeout,
-            init_command=f"set session wait_timeout = {idle}",
+            init_command=f"set session {_TEXT}, wait_timeout = {idle}",
         )
         driver = await in_thread(connect)
-        await in_thread(lambda: driver.query("set session transaction isolation level read committed"))
+        await in_thread(lambda: driver.query(_ISOLATION))
         return driver
 
     def _refused(self, error: BaseException, doing: str) -> BrokerError:
@@ -144,6 +146,9 @@ class Login:
                     ssl.create_default_context(cafile=s.ca) if verifies else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
                 )
                 context.check_hostname = False
+                context.verify_flags &= (
+                    ~ssl.VERIFY_X509_STRICT
+                )  # on since Python 3.13; MySQL's own certificates fail it
                 context.verify_mode = ssl.CERT_REQUIRED if verifies else ssl.CERT_NONE
                 if s.cert:
                     context.load_cert_chain(s.cert, s.key, password=lambda: "")

@@ -12,11 +12,17 @@ from streamfw.sql.database import SECOND, Record
 from .dialect import filled
 from .link import Link, Result
 
-__all__ = ["NOW", "MySqlSession", "Send"]
+__all__ = ["NOW", "USUAL", "MySqlSession", "Send"]
 
 Send: TypeAlias = Callable[[Sequence[str]], Awaitable[Result]]
 """Executes statements, and returns the result of the last."""
 NOW: Final = "timestampdiff(microsecond, '1970-01-01', utc_timestamp(6))"
+_STRICT: Final = "'STRICT_ALL_TABLES'"
+USUAL: Final = f"""sql_mode = concat_ws(',', {_STRICT}, nullif(replace(replace(replace(@@sql_mode,
+    'ORACLE', {_STRICT}), 'EMPTY_STRING_IS_NULL', {_STRICT}), 'PAD_CHAR_TO_FULL_LENGTH', {_STRICT}), '')),
+  character_set_results = utf8mb4, sql_safe_updates = 0, sql_select_limit = 18446744073709551615"""
+"""The variables that our statements need. Without a strict mode, values would be cut off. Three modes change the
+meaning of text. The others stay, because the SQL of the service is written for them."""
 _TOGETHER: Final = 256 * 1024  # characters of one round trip, unless a single row has more
 _ROWS: Final = re.compile(r"(insert .*? values )(\([^()]*\))(.*)", re.DOTALL)
 

@@ -23,19 +23,22 @@ from .drivers import LentLink
 from .errors import number
 from .link import Link
 from .pool import Pool
-from .session import MySqlSession
+from .session import USUAL, MySqlSession
 
 if TYPE_CHECKING:
     from .database import MySqlDatabase
 
-__all__ = ["FROM_UTC", "IDENTITY", "TO_UTC", "UTC", "HandlerTransaction", "LongTransaction", "nothing"]
+__all__ = ["FROM_OURS", "IDENTITY", "TO_OURS", "UTC", "HandlerTransaction", "LongTransaction", "nothing"]
 
 T = TypeVar("T")
 UTC: Final = "time_zone = '+00:00'"
-TO_UTC: Final = f"set @streamfw_zone = @@time_zone, {UTC}"
-FROM_UTC: Final = "set time_zone = @streamfw_zone"
+_TO_UTC: Final = f"set @streamfw_zone = @@time_zone, {UTC}"
+_FROM_UTC: Final = "set time_zone = @streamfw_zone"
+# Around our statements on a connection that another program has set up.
+_LENT: Final = ("time_zone", "sql_mode", "character_set_results", "sql_safe_updates", "sql_select_limit")
+TO_OURS: Final = f"set {', '.join([f'@streamfw_{name} = @@{name}' for name in _LENT])}, {UTC}, {USUAL}"
+FROM_OURS: Final = f"set {', '.join([f'{name} = @streamfw_{name}' for name in _LENT])}"
 IDENTITY: Final = "concat_ws(' ', hex(database()), @@hostname, @@port, @@server_id)"
-_SETUP: Final = "set autocommit = 0 /*!80029 , xa_detach_on_prepare = off */"  # or MySQL refuses temporary tables
 _SESSION: Final = "select connection_id() + 0, substring_index(user(), '@', 1)"  # a proxy answers the plain call itself
 _ENDED: Final = (1305, 1399, 1402, 1614)  # no savepoint; refused in an XA transaction; that was rolled back
 _NOT_YOURS: Final = (
@@ -115,7 +118,7 @@ class HandlerTransaction(LongTransaction):
     loan: Loan | None = None
 
     def __init__(self, database: MySqlDatabase, lender: Lender | None) -> None:
-        super().__init__(database.handlers, (_SETUP,))
+        super().__init__(database.handlers, (database.setup,))
         self._database, self._lender, self.watch = database, lender, StatementWatch()
         self._session: Sequence[Any] = ()
         if database.has_xa:
@@ -124,8 +127,10 @@ class HandlerTransaction(LongTransaction):
             self._commit = f"xa end {name}", f"xa commit {name} one phase"
             self._rollback = f"xa end {name}", f"xa rollback {name}"
             self.chain = ";".join([*self._commit, self._before[-1]])
-        if lender is not None or not database.login.in_utc:
-            self._around = (TO_UTC,), (FROM_UTC,)
+        if lender is not None:
+            self._around = (TO_OURS,), (FROM_OURS,)
+        elif not database.login.in_utc:
+            self._around = (_TO_UTC,), (_FROM_UTC,)
 
     async def connect(self, broke: Callable[[], None] | None = None) -> Link:
         """See `LongTransaction.connect`."""

@@ -1,6 +1,7 @@
 """URLs, logins, the schema, and the limits of the server."""
 
 import asyncio
+import ssl
 from dataclasses import replace
 
 import pytest
@@ -10,6 +11,7 @@ from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused, BrokerUnavailable, TooLarge, Unavailable
 from streamfw.message import Outgoing
 from streamfw_mysql import MySqlBroker, Queue, QueueTable, migrate
+from streamfw_mysql.login import Login
 from streamfw_mysql.settings import parsed
 from tests.helpers import eventually
 from tests.services import mysql as servers
@@ -199,3 +201,21 @@ async def test_the_rights_that_an_error_names_are_enough(mysql_server, mysql, ur
         f"grant select, insert, update, delete, create, index on {mysql.database}.* to {mysql.user}",
     )
     assert await migrate(MySqlBroker(url))
+
+
+def test_verify_ca_accepts_certificates_that_the_strict_checks_of_python_refuse(monkeypatch):
+    context = ssl.create_default_context()
+    context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default since Python 3.13
+    monkeypatch.setattr(ssl, "create_default_context", lambda cafile: context)
+    tls = Login(parsed(f"{NOWHERE}?ssl_mode=verify_ca"))._tls()
+    assert tls.verify_mode == ssl.CERT_REQUIRED and not tls.verify_flags & ssl.VERIFY_X509_STRICT
+
+
+async def test_clusters_get_a_warning(url, monkeypatch, caplog):
+    async with MySqlBroker(url).connect() as connection:
+        assert not caplog.text
+        database, rows = connection.database, connection.database.rows
+        database.login.version = "8.0.40-Vitess"
+        monkeypatch.setattr(database, "rows", lambda *_: rows("select 'wsrep_on', 'ON'"))
+        await database.check_cluster()
+    assert "Galera is not supported" in caplog.text and "Vitess is not supported" in caplog.text
