@@ -13,7 +13,8 @@ from streamfw.shared.options import Shared
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.admin.dead_letters import KafkaDeadLetters
 from streamfw_kafka.admin.group_status import GroupStatus, lag_detail, read_status
-from streamfw_kafka.admin.groups import Moved, forget_group, near_group, seek_group, withdraw
+from streamfw_kafka.admin.groups import Moved, forget_group, near_group, seek_group
+from streamfw_kafka.admin.mirrors import SUFFIX
 from streamfw_kafka.admin.queues import read_queues, read_waiting
 from streamfw_kafka.consume.joining import GroupJoiner
 from streamfw_kafka.consume.replies import ReplySource
@@ -107,7 +108,8 @@ class KafkaConnection(Administration, Details, Retrying, SharedTopics, Connectio
 
     async def details(self, subscriptions: Sequence[Subscription] = ()) -> Sequence[Detail]:
         """See `Details.details`: the lag of each partition."""
-        return [lag_detail(await self.status([one.group for one in subscriptions] or None))]
+        groups = [one.group + SUFFIX if isinstance(one.source, Shared) else one.group for one in subscriptions]
+        return [lag_detail(await self.status(groups or None))]
 
     async def near_group(self, group: str) -> str:
         """Return ``; near it: 'shop'`` for an error message, or an empty string if no group has a similar name."""
@@ -155,9 +157,7 @@ class KafkaConnection(Administration, Details, Retrying, SharedTopics, Connectio
     async def withdraw(self, name: str, group: str) -> int:
         """See `Administration.withdraw`. Raises `BrokerRefused` while members of the group read the topic."""
         self.check_open()
-        if shared := self.listed_groups.pop((name, group), None):
-            return await self.withdraw_shared(shared, group)
-        return 0 if _is_inbox(name, group) else await withdraw(self.cluster, name, group)
+        return 0 if _is_inbox(name, group) else await self.withdraw_group(name, group)
 
     async def forget_group(self, group: str) -> int:
         """Remove a group with all its offsets and retry topics' messages. Return how many messages it had not settled.

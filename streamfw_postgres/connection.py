@@ -298,6 +298,7 @@ class PostgresConnection(
         async with self._subscribing.setdefault(
             subscription.name, asyncio.Lock()
         ):  # the first group gets what was kept
+            await self.leave_log(subscription.name, subscription.group)
             consumer: int = await self.shared("subscribing").value(self.statements.subscribe, *names)
         if (history := history_of(subscription)) is not None:
             await self.require(HISTORY)

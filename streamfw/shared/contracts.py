@@ -2,23 +2,47 @@
 
 from __future__ import annotations
 
+import json
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
-from typing import Final
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
 
 import msgspec
 
 from streamfw.broker import Position, Subscription
 from streamfw.brokerkit.leases.rows import Claim, LeasedDelivery
 from streamfw.contract import Contract
-from streamfw.errors import BrokerRefused, BrokerUnavailable
-from streamfw.message import ORIGIN_OFFSET, ORIGIN_PARTITION
+from streamfw.errors import ArgumentError, BrokerRefused, BrokerUnavailable
+from streamfw.message import ORIGIN_OFFSET, ORIGIN_PARTITION, Headers, Message
 
 from .requests import OFFSET_BITS, OFFSET_MASK, Scan
 
 ONLY_FOR: Final = "streamfw-only-for"
 """Header of a dead letter with its log and group. When it is requeued, the other groups of that log pass over it."""
+
+
+def only_for(name: str, group: str) -> str:
+    """Return the value of `ONLY_FOR`."""
+    return json.dumps([name, group])
+
+
+def is_for(record: Message, group: str) -> bool:
+    """Return False for a requeued dead letter of another group. Removes the header that says so."""
+    with suppress(ArgumentError):  # the runtime reports unreadable headers
+        label = record.headers.raw(ONLY_FOR) or b""
+        if label.startswith(f"[{json.dumps(record.name)}, ".encode()):
+            record.raw_headers = Headers.of(tuple(pair for pair in record.headers.pairs if pair[0] != ONLY_FOR))
+            return label == only_for(record.name, group).encode()
+    return True
+
+
+class Progress(NamedTuple):
+    """The finished messages of a partition: all before `first`, and those after it whose digit is 0."""
+
+    first: int
+    digits: str = ""
 
 
 class Removed(BrokerRefused):
@@ -80,10 +104,12 @@ class Survey(msgspec.Struct):
 
 
 class ReadableLog(ABC):
-    """A log, opened for one reader. `identity` names it among the journals of a store."""
+    """A log, opened for one reader. `identity` names it among the journals of a store. `epoch` tells it from
+    earlier logs of that identity."""
 
     name: str
     identity: str
+    epoch: str = ""
     window: float = math.inf
     """For a log with expensive single reads: the number of records that it can cache."""
 
@@ -107,6 +133,25 @@ class ReadableLog(ABC):
     @abstractmethod
     async def locate(self, to: Position) -> list[int]:
         """Return the addresses of a position. Raises `ValueError` if the log has no such partition."""
+
+    def has_epoch(self, epoch: str) -> bool:
+        """Return whether the addresses of a journal with this epoch belong to this log."""
+        return epoch == self.epoch
+
+    async def stored_after(self, moment: float) -> list[int]:
+        """Return the first address of each partition that was stored after a time of the journal's clock, or its end.
+        Nothing if the log has another clock."""
+        return []
+
+    async def positions_of(self, group: str, row: int) -> dict[str, Collection[Progress]]:
+        """Return the positions that the broker has for a group, unless its journal includes them at this `row`. The
+        keys describe them. Raises `BrokerRefused` if a journal cannot continue there."""
+        return {}
+
+    async def report(  # noqa: B027 - for a broker that does not see the journals
+        self, group: str, progress: Callable[[], Mapping[int, Progress]], row: int, readers: int, seconds: float
+    ) -> None:
+        """Tell the broker a group's progress at a `row` of its journal, and its `readers` for the next `seconds`."""
 
     def cache_for(self, unfinished: Callable[[], set[int]]) -> None:  # noqa: B027 - most logs have no cache
         """Take a function that returns the addresses that may still be read."""
@@ -160,6 +205,14 @@ class Journal(ABC):
     @abstractmethod
     async def save(self, seen: int, stamp: int, snapshot: bytes) -> None:
         """Store the state after a row, and delete the rows before the previous snapshot."""
+
+    async def attend(self, reader: int, seconds: float) -> int:
+        """Count a subscriber as present for so long. Return how many are."""
+        return 0
+
+    async def attendance(self) -> tuple[int | None, float | None]:
+        """Return the number of present subscribers, and the seconds since the last one left. None: unknown."""
+        return None, None
 
     @abstractmethod
     def close(self) -> None:

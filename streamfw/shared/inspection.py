@@ -53,6 +53,7 @@ async def status_of(log: ReadableLog, replica: Replica, group: str) -> QueueStat
     if firsts := {address >> OFFSET_BITS: address for address in sorted(heads + ended, reverse=True)}:
         records = await log.read(list(firsts.values()), Claim(0, 0.0), 1 << 26)
         age = max([age, *(time.time() - one.timestamp for one in records if one is not None)])
+    consumers, unread = await replica.journal.attendance()
     return QueueStatus(
         name=log.name,
         group=group,
@@ -60,6 +61,8 @@ async def status_of(log: ReadableLog, replica: Replica, group: str) -> QueueStat
         delayed=delayed + len(pausing),
         in_work=claimed,
         oldest=age,
+        consumers=consumers,
+        unread=unread,
         paused=survey.paused,
     )
 

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from datetime import datetime
 from typing import Self, TypeAlias, cast
 
 from streamfw.broker import Position, QueueStatus
 from streamfw.brokerkit.leases import rows
-from streamfw.errors import ArgumentError
-from streamfw.message import Headers
 
-from .contracts import ONLY_FOR, Journal, JournalStore, ReadableLog, SharedDelivery, Unreadable
+from .contracts import Journal, JournalStore, ReadableLog, SharedDelivery, Unreadable, is_for, only_for
+from .handover import take_over
 from .inspection import status_of
 from .machine import Grant, Standing
 from .replica import Receiver, Replica
@@ -63,7 +60,7 @@ class Reader:
         self.replica.on_reset.append(log.forget)
         log.cache_for(lambda: self.replica.machine.unfinished())
         self.scanner = Scanner(log, self.replica, what)
-        self._label = json.dumps([log.name, group])
+        self._label = only_for(log.name, group)
         self._loop = asyncio.get_running_loop()
         self._stopped = False
 
@@ -75,15 +72,17 @@ class Reader:
         except BaseException:
             await log.close()
             raise
-        return await cls.join(log, journal, group)
+        return await cls.join(log, journal, group, store)
 
     @classmethod
-    async def join(cls, log: ReadableLog, journal: Journal, group: str) -> Self:
-        """Like `open`, for the group of this journal."""
+    async def join(cls, log: ReadableLog, journal: Journal, group: str, store: JournalStore | None = None) -> Self:
+        """Like `open`, for the group of this journal. Without a `store`, the group has no other positions."""
         reader = None
         try:
             reader = cls(log, journal, group)
             reader.replica.start()
+            if store is not None:
+                await take_over(log, reader.replica, store, group)
             reader.scanner.start()
             await reader.scanner.look()
         except BaseException:
@@ -186,7 +185,7 @@ class Reader:
             return []
         if len(records) < len(addresses):
             self.replica.post([Return(claim.token, addresses[len(records) :])])
-        found = [one for one in records if one is not None and (not one.may_ask or self._is_mine(one))]
+        found = [one for one in records if one is not None and (not one.may_ask or is_for(one, self.group))]
         if len(found) < len(records):
             kept = {one.id for one in found}
             self.replica.post([Finish(claim.token, [one for one in addresses[: len(records)] if one not in kept])])
@@ -198,15 +197,6 @@ class Reader:
                 one.attempt, one.recovered, first = tried[one.id]
                 one.first_claimed = first / 1e6
         return found
-
-    def _is_mine(self, record: SharedDelivery) -> bool:
-        """Return False for a requeued dead letter of another group."""
-        with suppress(ArgumentError):  # the runtime reports unreadable headers
-            label = record.headers.get(ONLY_FOR, "")
-            if label.startswith(f"[{json.dumps(self.log.name)}, "):
-                record.raw_headers = Headers.of(tuple(pair for pair in record.headers.pairs if pair[0] != ONLY_FOR))
-                return label == self._label
-        return True
 
     async def _without_exhausted(
         self, found: list[SharedDelivery], attempts: int, move: Mover | None

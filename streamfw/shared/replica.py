@@ -25,7 +25,7 @@ from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnav
 from . import snapshots
 from .contracts import Journal, Tail
 from .machine import Grant, Machine, Result
-from .requests import Claim, Extend, Refill, Request, Return, Row, Scan, decode_row, encode_row, validate
+from .requests import Claim, Extend, Refill, Request, Return, Row, Scan, Seek, decode_row, encode_row, validate
 
 log = logging.getLogger("streamfw.shared")
 
@@ -35,6 +35,10 @@ _CLAIMS: Final = 64  # per row
 _SLICE: Final = 100  # rows that are loaded in one turn of the loop
 _DIGESTS: Final = 1024  # rows for which the digest is remembered
 _UNWELL: Final = 60.0  # seconds of failing health after replicas have disagreed
+
+
+def _describes_log(request: Request) -> bool:
+    return isinstance(request, Scan | Refill) or (isinstance(request, Seek) and bool(request.epoch))
 
 
 class Receiver:
@@ -53,7 +57,7 @@ class Replica:
     """`on_change` is called after each exchange, and `on_reset` after a seek or a reload."""
 
     def __init__(self, journal: Journal, what: str) -> None:
-        self.journal, self._what = journal, what
+        self.journal, self.what = journal, what
         self.machine = Machine()
         self.writer = secrets.randbits(32) | 1
         self.seen = self._stamp = self._weight = 0
@@ -103,7 +107,7 @@ class Replica:
     def check_open(self) -> None:
         """Raise `BrokerClosed` after `close`."""
         if self._closed:
-            raise BrokerClosed(f"{self._what}: its reader was closed")
+            raise BrokerClosed(f"{self.what}: its reader was closed")
 
     async def submit(self, requests: list[Request]) -> list[Result]:
         """Return the results when the requests are durable. Without requests, only catch up with the journal."""
@@ -188,7 +192,7 @@ class Replica:
             receiver.under_way, receiver.repeats, receiver.sent = True, False, self._loop.time()
             requests.append(receiver.claim)
         try:
-            results = iter(await self._exchange(requests))
+            results = iter(await self.write(requests))
         except Exception as error:  # any error belongs to the callers
             self._calls[: len(calls)] = [call for call in calls if call[1] is None]
             if receivers and len(self._calls) < 1000:  # bounded in a long outage; other claims expire
@@ -223,15 +227,16 @@ class Replica:
             try:
                 await self.journal.save(self.seen, self._stamp, snapshots.dump(self.machine))
             except BrokerError as error:
-                log.warning("%s: a snapshot was not stored, and the next one replaces it: %s", self._what, error)
+                log.warning("%s: a snapshot was not stored, and the next one replaces it: %s", self.what, error)
 
-    async def _exchange(self, requests: list[Request]) -> list[Result]:
+    async def write(self, requests: list[Request]) -> list[Result]:
+        """Append one row. After `start`, only its task may call this."""
         for _ in range(5):
             if not self._loaded:
                 await self.load()
                 self._reset()
                 # A store that has lost rows may also have lost the records that were scanned.
-                requests = [Refill(0, 0, {}) if isinstance(one, Scan | Refill) else one for one in requests]
+                requests = [Refill(0, 0, {}) if _describes_log(one) else one for one in requests]
             row = encode_row(Row(self.writer, self.seen, self.machine.digest, requests)) if requests else None
             tail = await self.journal.exchange(self.seen, self._stamp, row)
             self._loaded = False
@@ -241,13 +246,13 @@ class Replica:
             results, self._loaded = self._apply(tail)
             if not self._loaded:
                 if not self.problem:
-                    log.error("%s: replicas disagree before row %d, so this one is loaded again", self._what, self.seen)
+                    log.error("%s: replicas disagree before row %d, so this one is loaded again", self.what, self.seen)
                 self._disagreed = self._loop.time()
-                raise BrokerUnavailable(f"{self._what}: {self.problem}")
+                raise BrokerUnavailable(f"{self.what}: {self.problem}")
             if self.machine.seeks != seeks:
                 self._reset()
             return results if requests else []
-        raise BrokerUnavailable(f"{self._what}: this process cannot keep up with the journal")
+        raise BrokerUnavailable(f"{self.what}: this process cannot keep up with the journal")
 
     def _reset(self) -> None:
         for callback in self.on_reset:
@@ -285,7 +290,7 @@ class Replica:
                     machine = snapshots.load(data) if data else Machine()
                 except ValueError as error:
                     damage = error
-                    log.warning("%s: the snapshot at row %d is damaged: %s", self._what, seen, error)
+                    log.warning("%s: the snapshot at row %d is damaged: %s", self.what, seen, error)
                     continue
                 if (tail := await self.journal.exchange(seen, stamp, None)) is None:
                     break
@@ -298,11 +303,11 @@ class Replica:
                 return
             else:
                 raise self._damaged("each snapshot", damage)
-        raise BrokerUnavailable(f"{self._what}: this process cannot keep up with the journal")
+        raise BrokerUnavailable(f"{self.what}: this process cannot keep up with the journal")
 
     def _damaged(self, part: str, error: Exception | None) -> BrokerRefused:
         return BrokerRefused(
-            f"{self._what}: {part} of its journal is damaged ({error}): restore the database, or read the log again "
+            f"{self.what}: {part} of its journal is damaged ({error}): restore the database, or read the log again "
             "under another group name"
         )
 
@@ -315,11 +320,11 @@ class Replica:
                 while self._task is not None and (self._calls or self.busy):
                     await self.submit([])
         except (BrokerError, TimeoutError) as error:
-            log.debug("%s: claims are left to expire: %s", self._what, error)
+            log.debug("%s: claims are left to expire: %s", self.what, error)
         finally:
             self._closed = True
             self.journal.close()
-            closed = BrokerClosed(f"{self._what}: its reader was closed")
+            closed = BrokerClosed(f"{self.what}: its reader was closed")
             self.fail_receivers(closed)
             for _, answer in self._calls:
                 if answer is not None and not answer.done():

@@ -18,8 +18,9 @@ from streamfw.brokerkit.signal import Signal
 from streamfw.errors import BrokerClosed
 
 from .contracts import ReadableLog, Survey, Unreadable
+from .handover import progress_of
 from .replica import Replica
-from .requests import OFFSET_BITS, Refill, Request, Seek, Trim
+from .requests import OFFSET_BITS, OFFSET_MASK, Refill, Request, Seek, Trim
 
 log = logging.getLogger("streamfw.shared")
 
@@ -45,7 +46,7 @@ class Scanner:
         self._warned = self._due = self._alarm = -math.inf
         self._looked = self._loop.time()
         self._resting: dict[int, float] = {}
-        self._used = False
+        self._used = self._proved = False
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -157,6 +158,8 @@ class Scanner:
         if survey.restart is not None:
             await replica.submit([Seek(survey.restart[1], survey.restart[0], seeks)])
             return await self._look()
+        if not self._proved or any(backlog.position(end >> OFFSET_BITS) > end for _, end in survey.bounds):
+            await self._prove()
         requests: list[Request] = [
             Trim(start)
             for start, _ in survey.bounds
@@ -174,6 +177,20 @@ class Scanner:
         if requests or not caught_up:
             self.lost(sum(result for result in await replica.submit(requests) if isinstance(result, int)))
         return None
+
+    async def _prove(self) -> None:
+        """Go back where the log has reused addresses: a record that is younger than the journal was never scanned."""
+        machine = self._replica.machine
+        seeks, scanned = machine.seeks, dict(machine.backlog.scanned)
+        young = await self._log.stored_after(machine.now / 1e6) if scanned else []
+        if reused := [one for one in young if one < scanned.get(one >> OFFSET_BITS, 0)]:
+            progress = progress_of(machine, 0)
+            places = [min(one, progress[one >> OFFSET_BITS].first) for one in reused]
+            if not (await self._replica.submit([Seek(places, machine.epoch, seeks)]))[0]:
+                return
+            text = "%s: the log has lost records that its journal knows, so it is read again from the offsets %s"
+            log.warning(text, self._what, {one >> OFFSET_BITS: one & OFFSET_MASK for one in places})
+        self._proved = True
 
     async def _refill(self, first: int) -> Refill:
         """Scan a range again, for all parked keys that continue in it."""

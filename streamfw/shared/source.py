@@ -27,6 +27,7 @@ from streamfw.outcome import ACK, Ack, DeadLetter, Drop, Release, Retry
 from .contracts import Logs, SharedDelivery
 from .leases import VOID, Leases
 from .options import Shared
+from .presence import Presence
 from .reader import Reader, micros
 from .requests import Finish, Note, Request, Return
 
@@ -49,7 +50,13 @@ class SharedSources(Logs, Connection):
         shared = cast(Shared, subscription.source)
         store = shared.journals(self)
         reader = await Reader.open(await self.open_log(shared.log, subscription), store, subscription.group)
-        return SharedSource(self, reader, subscription, shared.lease)
+        source = SharedSource(self, reader, subscription, shared.lease)
+        try:
+            await source.presence.begin()
+        except BaseException:
+            await source.close()
+            raise
+        return source
 
     async def close_shared(self) -> None:
         """Close all of them."""
@@ -68,6 +75,7 @@ class SharedSource(Source):
         self._changed = Signal()
         self._leases = Leases(reader, subscription, lease, self.wake)
         self._out = self._leases.out
+        self.presence = Presence(reader, lease)
         self._isolation = Isolation(self, subscription, self._out, self._leases, self._wait)
         self._hands = subscription.workers * (subscription.batch or 1)
         self._run = max(RUN, subscription.batch or 0) if subscription.ordered_by else 0
@@ -293,7 +301,10 @@ class SharedSource(Source):
         self._host.shared_sources.remove(self)
         self._release(list(self._out.rows.values()))
         await self._leases.renewer.close()
-        await self.reader.close()
+        try:
+            await self.presence.close()
+        finally:
+            await self.reader.close()
 
     def health(self) -> Health:
         reader = self.reader

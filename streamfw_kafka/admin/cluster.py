@@ -17,7 +17,7 @@ from aiokafka.protocol.admin import (
     DescribeGroupsRequest,
     ListGroupsRequest,
 )
-from aiokafka.protocol.commit import OffsetFetchRequest
+from aiokafka.protocol.commit import OffsetCommitRequest, OffsetFetchRequest
 from aiokafka.protocol.coordination import FindCoordinatorRequest
 from aiokafka.protocol.group import MemberAssignment
 from aiokafka.protocol.metadata import MetadataRequest
@@ -42,6 +42,8 @@ _MOST: Final = 10_000  # limit of remembered names
 _EARLIEST, _LATEST = -2, -1
 _TOPIC: Final = 2  # resource type in requests for configuration
 _EXISTS: Final = 36
+_NOBODY: Final = -1  # the generation of a client that is not a member
+_FOR_EVER: Final = -1
 
 
 class MissingTopic(BrokerRefused):
@@ -329,6 +331,21 @@ class Cluster:
 
         await self.patiently(what, once)
         return found
+
+    async def commit(self, group: str, offsets: Mapping[TopicPartition, tuple[int, str]]) -> None:
+        """Commit offsets with their texts, for a group without members."""
+        what = f"committing for group {group!r}"
+        rows = by_topic((tp, (tp.partition, *commit)) for tp, commit in offsets.items())
+
+        async def once() -> None:
+            request = OffsetCommitRequest(group, _NOBODY, "", _FOR_EVER, rows)
+            response = await self.nodes.ask(request, what, node=await self.coordinator(group, what))
+            for topic, answers in response.topics:
+                for partition, code in answers:
+                    if code:
+                        raise response_error(code, f"{topic}-{partition}")
+
+        await self.patiently(what, once)
 
     async def groups(self) -> list[str]:
         """Return the names of all consumer groups."""

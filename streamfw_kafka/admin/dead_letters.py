@@ -6,16 +6,17 @@ before them is deleted. This is done in pieces. An interruption leaves letters t
 behind all of this.
 
 A requeued letter must only reach the group that failed. So it goes to that group's retry topic, or to its original
-topic if no other group reads it. If neither is possible, the letter stays.
+topic with the header `ONLY_FOR`. It stays if another group reads that topic and is not known to obey the header.
 """
 
 from __future__ import annotations
 
+import asyncio
 import builtins
 import shlex
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from aiokafka import TopicPartition
 
@@ -40,11 +41,14 @@ from streamfw.message import (
     Outgoing,
     original_headers,
 )
+from streamfw.shared.contracts import ONLY_FOR, only_for
 from streamfw_kafka.protocol.log_reader import Spans, reading
 from streamfw_kafka.protocol.records import key_of, message_id_of, visible_headers
 
 from .cluster import Cluster, topic_name_mistake
+from .group_status import SELECTIVE
 from .groups import partitions_of
+from .mirrors import SUFFIX, in_use, read_mirrors
 
 __all__ = ["DEAD_SINCE", "KafkaDeadLetters", "message_of"]
 
@@ -133,12 +137,14 @@ class KafkaDeadLetters(DeadLetters):
                     survey.see(record, chosen(record))
         return survey
 
-    async def _require_deletion(self) -> None:
+    async def _policy(self, topic: str) -> str:
         try:
-            policy = await self._cluster.config(self._name, "cleanup.policy")
-        except BrokerError:  # the user may lack the right to ask; the server refuses the deletion itself
-            return
-        if policy is not None and "delete" not in policy:
+            return await self._cluster.config(topic, "cleanup.policy") or "delete"
+        except BrokerError:  # the user may lack the right to ask; the server refuses a deletion itself
+            return "delete"
+
+    async def _require_deletion(self) -> None:
+        if "delete" not in (policy := await self._policy(self._name)):
             raise BrokerRefused(
                 f"Kafka: topic {self._name!r} has cleanup.policy={policy}, and the server deletes no records from such "
                 "a topic; publish tombstones with the keys of the letters instead, or add 'delete' to its policy"
@@ -181,7 +187,7 @@ class KafkaDeadLetters(DeadLetters):
             raise self._not_put_back(done, {origin: (survey.counts[origin], why) for origin, why in refused.items()})
         return done
 
-    async def _put_back_by(self, ways: Mapping[Origin, str], among: Chosen, ends: _PLACES) -> int:
+    async def _put_back_by(self, ways: Mapping[Origin, _Way], among: Chosen, ends: _PLACES) -> int:
         """Requeue the letters of these origins."""
         done: set[tuple[str, ...]] = set()
 
@@ -193,7 +199,7 @@ class KafkaDeadLetters(DeadLetters):
             for record in records:
                 origin = _origin(record)
                 assert origin is not None
-                letter = _put_back(record, ways[origin], placed=ways[origin] != origin[0])
+                letter = _put_back(record, ways[origin], placed=ways[origin].topic != origin[0])
                 which = (letter.message_id, *origin, *map(str, _place(record)))
                 if which not in done:  # otherwise it is a copy that an interruption has left
                     done.add(which)
@@ -213,45 +219,74 @@ class KafkaDeadLetters(DeadLetters):
             done,
         )
 
-    async def _ways(self, origins: Collection[Origin]) -> tuple[dict[Origin, str], dict[Origin, str]]:
-        """For each origin, return the topic that only its group reads, or the reason why there is none."""
-        ways: dict[Origin, str] = {}
+    async def _ways(self, origins: Collection[Origin]) -> tuple[dict[Origin, _Way], dict[Origin, str]]:
+        """For each origin, return the way to its group alone, or the reason why there is none."""
+        ways: dict[Origin, _Way] = {}
         refused: dict[Origin, str] = {}
-        readers: dict[str, dict[str, bool]] = {}
         for origin in sorted(origins):
-            topic, group = origin
-            retry = f"{topic}.{group}.retry"
             try:
-                if not topic_name_mistake(retry) and await self._reads(group, retry) is not None:
-                    ways[origin] = retry
-                    continue
-                if topic not in readers:
-                    await partitions_of(self._cluster, topic)
-                    readers[topic] = await self._readers(topic)
+                ways[origin] = await self._way(*origin)
             except BrokerRefused as error:
                 refused[origin] = str(error).removeprefix("Kafka: ")
-                continue
-            if others := {name: runs for name, runs in readers[topic].items() if name != group}:
-                refused[origin] = _others_get_it(topic, group, others)
-            else:
-                ways[origin] = topic
         return ways, refused
 
-    async def _readers(self, topic: str) -> dict[str, bool]:
-        """Return the groups that read a topic or have read it, and whether they have members."""
-        found = {name: await self._reads(name, topic) for name in await self._cluster.groups()}
-        return {name: runs for name, runs in found.items() if runs is not None}
+    async def _way(self, topic: str, group: str) -> _Way:
+        retry, is_shared = f"{topic}.{group}.retry", in_use(await read_mirrors(self._cluster, group, topic))
+        if not is_shared and not topic_name_mistake(retry) and await self._is_selective(group, retry) is not None:
+            return _Way(retry)
+        await partitions_of(self._cluster, topic)
+        readers: dict[str, bool] = {}
+        for name in await self._cluster.groups():
+            if name.endswith(SUFFIX):
+                if in_use(await read_mirrors(self._cluster, name.removesuffix(SUFFIX), topic)):
+                    readers[name.removesuffix(SUFFIX)] = True
+            elif (selective := await self._is_selective(name, topic)) is not None:
+                readers[name] = selective  # a mirror comes later in the list
+        if others := [name for name in readers if name != group]:
+            if group not in readers:
+                raise BrokerRefused(f"it does not read {topic!r} any more: start its subscriber, or purge its letters")
+            if unaware := [name for name in others if not readers[name]]:
+                raise BrokerRefused(
+                    f"what is put back into {topic!r} goes to {_listed(unaware)} as well, because other programs and "
+                    "earlier releases do not pass over it. Run them with this release, remove an unused one with "
+                    f"`streamfw kafka forget --group {shlex.quote(unaware[0])} --topic {topic}`, or "
+                    f"{self._detour(topic, is_shared)}"
+                )
+            if "compact" in await self._policy(topic):
+                raise BrokerRefused(
+                    f"{topic!r} is compacted, so a letter would replace the latest record of its key for "
+                    f"{_listed(others)}: {self._detour(topic, is_shared)}"
+                )
+        return _Way(topic, only_for(topic, group) if readers else None)
 
-    async def _reads(self, group: str, topic: str) -> bool | None:
-        """Return whether a group that reads this topic has members. None: it does not read it."""
+    def _detour(self, topic: str, is_shared: bool) -> str:
+        if is_shared:
+            return f"handle the letters with a subscriber of {self._name!r}"
+        return (
+            f"give the subscriber a retry topic, which only it reads: Topic({topic!r}, retry_topic=True), with "
+            "overtaking=True where it has ordered_by="
+        )
+
+    async def _is_selective(self, group: str, topic: str) -> bool | None:
+        """Return whether a consumer group passes over the letters of others. None: it does not read this topic."""
         partitions = [TopicPartition(topic, number) for number in await self._cluster.partitions(topic)]
         if not partitions:
             return None
-        has_read = bool(await self._cluster.committed(group, partitions))
-        members = (await self._cluster.group(group)).members
-        if has_read or any(tp.topic == topic for member in members for tp in member.partitions):
-            return bool(members)
-        return None
+        for _ in range(10):  # a new member commits within a moment
+            texts = {tp: text for tp, (_, text) in (await self._cluster.committed_with_text(group, partitions)).items()}
+            members = (await self._cluster.group(group)).members
+            held = [tp for member in members for tp in member.partitions if tp.topic == topic]
+            if all(tp in texts for tp in held):
+                break
+            await asyncio.sleep(0.1)
+        return all(SELECTIVE in texts.get(tp, "").split() for tp in (*texts, *held)) if texts or held else None
+
+
+class _Way(NamedTuple):
+    """The topic that letters go to, and their header `ONLY_FOR`."""
+
+    topic: str
+    label: str | None = None
 
 
 class _Survey:
@@ -281,21 +316,6 @@ class _Survey:
             for tp, end in self._ends.get(origin, {}).items():
                 found[tp] = max(end, found.get(tp, 0))
         return found
-
-
-def _others_get_it(topic: str, group: str, others: Mapping[str, bool]) -> str:
-    """Explain why a letter cannot go back to its topic, and what to do."""
-    said = (
-        f"what is put back into {topic!r} goes to {_listed([*others])} as well. Give the subscriber of group {group!r} "
-        f"a retry topic, which only it reads: Topic({topic!r}, retry_topic=True), with overtaking=True where it has "
-        "ordered_by="
-    )
-    if idle := [name for name, runs in others.items() if not runs]:
-        said += (
-            f". No members {'has' if len(idle) == 1 else 'have'} {_listed(idle)}; one that nobody runs any more "
-            f"counts no longer after: `streamfw kafka forget --group {shlex.quote(idle[0])} --topic {topic}`"
-        )
-    return said
 
 
 def _up_to(records: Iterable[Any]) -> _PLACES:
@@ -337,16 +357,18 @@ def _as_it_is(record: Any) -> Outgoing:
     )
 
 
-def _put_back(record: Any, topic: str, placed: bool) -> Outgoing:
+def _put_back(record: Any, way: _Way, placed: bool) -> Outgoing:
     """Return the original message. With `placed`, it keeps the headers with its original partition and offset, for a
     retry topic."""
     letter = message_of(record)
     headers = original_headers(letter.headers)
     if placed:
-        headers = Headers.of((*headers.pairs, *_places(letter.headers)))
+        headers = Headers.of((*[pair for pair in headers.pairs if pair[0] != ONLY_FOR], *_places(letter.headers)))
+    elif way.label is not None:
+        headers = headers.merged({ONLY_FOR: way.label})
     return Outgoing(
         stored=True,
-        name=topic,
+        name=way.topic,
         body=letter.body,
         message_id=letter.message_id,
         key=letter.key,

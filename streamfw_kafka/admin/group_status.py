@@ -13,6 +13,7 @@ Groups of other programs store other texts or none. Their facts are unknown.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
 
 import msgspec
 from aiokafka import TopicPartition
@@ -23,6 +24,7 @@ from streamfw.errors import BrokerUnavailable
 from .cluster import Cluster, Group, Leaders
 
 __all__ = [
+    "SELECTIVE",
     "Facts",
     "GroupMember",
     "GroupPartition",
@@ -32,6 +34,9 @@ __all__ = [
     "read_facts",
     "read_status",
 ]
+
+SELECTIVE: Final = "only=1"
+"""A word beside each commit: the member passes over the requeued dead letters of other groups."""
 
 
 class PartitionStatus(msgspec.Struct, frozen=True):

@@ -4,6 +4,7 @@ while a group has members."""
 from __future__ import annotations
 
 import difflib
+import shlex
 from collections.abc import Awaitable, Collection, Mapping, Sequence
 from datetime import datetime
 from typing import ClassVar, Final
@@ -12,7 +13,6 @@ import msgspec
 from aiokafka.errors import BrokerResponseError, GroupIdNotFound, NonEmptyGroup, UnknownMemberIdError
 from aiokafka.protocol.admin import DeleteGroupsRequest
 from aiokafka.protocol.api import Request, RequestStruct, Response
-from aiokafka.protocol.commit import OffsetCommitRequest
 from aiokafka.protocol.types import Array, Int16, Int32, Schema, String
 from aiokafka.structs import TopicPartition
 
@@ -22,12 +22,11 @@ from streamfw_kafka.errors import response_error
 from streamfw_kafka.protocol.nodes import by_topic
 
 from .cluster import Cluster, MissingTopic, topic_name_mistake
+from .mirrors import SUFFIX, in_use, read_mirrors, retire_mirrors
 
 __all__ = ["Moved", "forget_group", "near_group", "offsets_of", "partitions_of", "seek_group", "withdraw"]
 
 _SUBSCRIBED: Final = 86  # GROUP_SUBSCRIBED_TO_TOPIC
-_NOBODY: Final = -1  # the generation of a client that is not a member
-_FOR_EVER: Final = -1
 
 
 class Moved(msgspec.Struct, frozen=True):
@@ -79,10 +78,19 @@ async def seek_group(cluster: Cluster, group: str, topic: str, to: Position, new
     partitions = await partitions_of(cluster, topic)
     if isinstance(to, Mapping):
         await _check_offsets(cluster, topic, to, partitions)
+    mirrors = await read_mirrors(cluster, group, topic)
+    if in_use(mirrors) or group.endswith(SUFFIX):
+        raise BrokerRefused(f"Kafka: group {group!r} of {topic!r} is a shared group: move it with App.seek")
     await _check_idle(cluster, group, new)
     wanted = await offsets_of(cluster, to, partitions)
     before = await cluster.committed(group, partitions)
-    await _commit(cluster, group, wanted)
+    try:
+        await cluster.commit(group, {tp: (offset, "") for tp, offset in wanted.items()})
+    except BrokerError as error:
+        if isinstance(error.__cause__, UnknownMemberIdError):  # a member has joined meanwhile
+            raise _busy(group, "members have joined it") from error
+        raise
+    await retire_mirrors(cluster, group, mirrors.keys() & wanted.keys())
     return [Moved(tp.topic, tp.partition, before.get(tp), offset) for tp, offset in sorted(wanted.items())]
 
 
@@ -125,23 +133,6 @@ def _busy(group: str, why: str) -> BrokerRefused:
         f"Kafka: the offsets of group {group!r} cannot be moved from outside: {why}; stop them first, or let them move "
         "by themselves (App.seek)"
     )
-
-
-async def _commit(cluster: Cluster, group: str, offsets: Mapping[TopicPartition, int]) -> None:
-    what = f"moving group {group!r}"
-    rows = by_topic((tp, (tp.partition, offset, "")) for tp, offset in offsets.items())
-
-    async def once() -> None:
-        request = OffsetCommitRequest(group, _NOBODY, "", _FOR_EVER, rows)
-        response = await cluster.nodes.ask(request, what, node=await cluster.coordinator(group, what))
-        _check_each(response.topics)
-
-    try:
-        await cluster.patiently(what, once)
-    except BrokerError as error:
-        if isinstance(error.__cause__, UnknownMemberIdError):  # a member has joined meanwhile
-            raise _busy(group, "members have joined it") from error
-        raise
 
 
 # -- removing groups
@@ -192,6 +183,7 @@ async def withdraw(cluster: Cluster, name: str, group: str) -> int:
     """
     if not group:
         raise Unsupported(f"Kafka: topic {name!r} keeps its messages as long as its retention says; delete the topic")
+    _refuse_mirror(group)
     retry = f"{name}.{group}.retry"
     there = await cluster.look([name] if topic_name_mistake(retry) else [name, retry])
     partitions = [TopicPartition(n, number) for n, led in there.items() if led for number in range(len(led))]
@@ -213,6 +205,7 @@ async def forget_group(cluster: Cluster, group: str) -> int:
 
     Raises `BrokerRefused` while the group has members.
     """
+    _refuse_mirror(group)
     committed = await cluster.committed(group)
     there = await cluster.look({tp.topic for tp in committed}, strict=False) if committed else {}
     kept = {tp: offset for tp, offset in committed.items() if tp.partition < len(there.get(tp.topic) or ())}
@@ -221,6 +214,12 @@ async def forget_group(cluster: Cluster, group: str) -> int:
     if behind := {tp: end for tp, end in ends.items() if tp.topic.endswith(f".{group}.retry")}:
         await cluster.delete_records(behind)
     return sum(max(0, ends[tp] - offset) for tp, offset in kept.items())
+
+
+def _refuse_mirror(group: str) -> None:
+    if (shared := group.removesuffix(SUFFIX)) != group:
+        command = f"streamfw forget TOPIC --group {shlex.quote(shared)}"
+        raise BrokerRefused(f"Kafka: {group!r} shows the shared group {shared!r}: remove that with `{command}`")
 
 
 async def _delete_offsets(cluster: Cluster, group: str, partitions: Collection[TopicPartition]) -> None:

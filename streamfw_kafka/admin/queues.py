@@ -18,6 +18,7 @@ from streamfw_kafka.protocol.log_reader import reading
 from .cluster import Cluster
 from .dead_letters import message_of
 from .group_status import GroupPartition, GroupStatus, read_status
+from .mirrors import SUFFIX, Mirror, in_use, read_mirrors
 
 __all__ = ["read_queues", "read_waiting"]
 
@@ -38,11 +39,16 @@ async def read_queues(cluster: Cluster) -> Sequence[QueueStatus]:
     for group in groups:
         for one in group.partitions:
             read[one.topic, group.group].append(one)
+    consumers = _consumers(groups)
+    shared: dict[tuple[str, str], list[Mirror]] = {}
+    for topic, mirror in [key for key in read if key[1].endswith(SUFFIX)]:
+        key, partitions = (topic, mirror.removesuffix(SUFFIX)), read.pop((topic, mirror))
+        if key not in consumers and in_use(mirrors := await read_mirrors(cluster, key[1], topic)):
+            read[key], shared[key] = partitions, list(mirrors.values())
     unread = {key: _unread_of(partitions) for key, partitions in read.items()}
     names = {name for name, _ in read}
     unread |= await _without_groups(cluster, [name for name in await cluster.names() if name not in names])
     ages = await _ages(cluster, (one for some in unread.values() for one in some))
-    consumers = _consumers(groups)
     found = []
     for key in sorted(unread):
         if not _is_retry(read, key):
@@ -58,7 +64,18 @@ async def read_queues(cluster: Cluster) -> Sequence[QueueStatus]:
                     consumers=consumers.get(key, 0),
                 )
             )
-    return found
+    return [_as_shared(one, shared[one.name, one.group]) if (one.name, one.group) in shared else one for one in found]
+
+
+def _as_shared(status: QueueStatus, mirrors: Sequence[Mirror]) -> QueueStatus:
+    """Correct the status of a shared group. Only its store knows which unfinished messages are claimed or pause."""
+    return msgspec.structs.replace(
+        status,
+        waiting=max(0, (status.waiting or 0) - sum(one.progress.digits.count("0") for one in mirrors)),
+        in_work=None,
+        consumers=max(one.running for one in mirrors),
+        unread=max(0.0, time.time() - max(one.until for one in mirrors)),
+    )
 
 
 def _is_retry(read: Mapping[tuple[str, str], Any], key: tuple[str, str]) -> bool:
@@ -128,7 +145,8 @@ async def _ages(cluster: Cluster, unread: Iterable[_Unread]) -> dict[_Unread, fl
 async def read_waiting(cluster: Cluster, topic: str, group: str, limit: int) -> Sequence[Message]:
     """Return the oldest unread messages of a group, or everything stored without one. Raises `BrokerError`."""
     if group:
-        (status,) = await read_status(cluster, [group])
+        is_shared = in_use(await read_mirrors(cluster, group, topic))
+        (status,) = await read_status(cluster, [group + SUFFIX if is_shared else group])
         unread = _unread_of(one for one in status.partitions if one.topic == topic)
     else:
         partitions = [TopicPartition(topic, number) for number in await cluster.partitions(topic, fresh=True)]

@@ -16,10 +16,14 @@ from streamfw.broker import Position, Subscription
 from streamfw.brokerkit.cancellation import to_its_end
 from streamfw.errors import BrokerError, BrokerRefused, PublishError
 from streamfw.message import Outgoing
+from streamfw.shared.handover import merged
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.admin.groups import offsets_of
+from streamfw_kafka.admin.mirrors import progress_in, read_mirrors, retire_mirrors
+from streamfw_kafka.admin.topic_id import topic_id
 from streamfw_kafka.errors import DRIVER_ERRORS, translated
 from streamfw_kafka.protocol.clients import use_links
+from streamfw_kafka.protocol.finished import finished_word
 from streamfw_kafka.protocol.group_consumer import GroupConsumer, fresh_assignor
 from streamfw_kafka.publish.publisher import MAX_BYTES
 from streamfw_kafka.settings import Settings, client_arguments
@@ -78,6 +82,7 @@ class GroupJoiner:
         await self._look_around()
         await self._ask_for_limit()
         what = f"subscribing to {self.topic.name!r} in group {self.subscription.group!r}"
+        was_shared = any(map(self._reads, await read_mirrors(self.cluster, self.subscription.group)))
         consumer = self._made()
         use_links(consumer._client, self.cluster.nodes)
         membership = Membership(
@@ -85,6 +90,7 @@ class GroupJoiner:
             self.subscription,
             self.settings,
             first=self._first,
+            inherit=self._inherit if was_shared else None,
             fence=None if self.transactions is None else self.transactions.fence,
             manual=self.topic.partitions is not None,
             thrown_out=self._thrown_out,
@@ -215,6 +221,37 @@ class GroupJoiner:
     async def _matching(self) -> list[str]:
         pattern = re.compile(self._whole_pattern())
         return [name for name in await self.cluster.names() if pattern.match(name)]
+
+    def _reads(self, tp: TopicPartition) -> bool:
+        return (
+            tp.topic == self.topic.name
+            if self.topic.pattern is None
+            else bool(re.match(self._whole_pattern(), tp.topic))
+        )
+
+    async def _inherit(
+        self,
+        consumer: GroupConsumer,
+        assigned: Collection[TopicPartition],
+        commits: dict[TopicPartition, tuple[int, str]],
+    ) -> None:
+        """Commit what the shared group of this name has finished. Then retire its mirror, which would undo a seek."""
+        group = self.subscription.group
+        mirrors = {tp: one for tp, one in (await read_mirrors(self.cluster, group)).items() if tp in assigned}
+        ids = {name: await topic_id(self.cluster, name) for name in {tp.topic for tp in mirrors}}
+        offsets, texts = {}, {}
+        for tp, mirror in mirrors.items():
+            if mirror.topic_id == ids[tp.topic]:
+                own = progress_in(*commits.get(tp, (0, "")))
+                progress = mirror.progress if own.first == mirror.took else merged(mirror.progress, own)
+                offsets[tp], texts[tp] = commits[tp] = progress.first, finished_word(*progress)
+        if offsets:
+            await consumer.commit_once(offsets, self.settings.commit_timeout, texts)
+            text = "%r continues where the shared group of this name was"
+            if any(one.running for one in mirrors.values()):
+                text += "; that still runs or was just killed, so the latest messages may be handled twice"
+            log.warning(text, self.subscription)
+        await retire_mirrors(self.cluster, group, mirrors)
 
     async def _first(self, unknown: Collection[TopicPartition]) -> dict[TopicPartition, int]:
         """Return the first offsets of partitions without a committed offset."""

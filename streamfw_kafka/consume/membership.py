@@ -55,12 +55,14 @@ LOOK = 0.2  # seconds between two checks for errors that keep the gate shut
 TAKE_OVER = 20.0  # seconds; no heartbeats are sent meanwhile, so this is well below the session timeout
 TWINS = 3  # a static member that was removed so often in a row has a twin
 First = Callable[[Collection[TopicPartition]], Awaitable[dict[TopicPartition, int]]]
+Inherit = Callable[[GroupConsumer, Collection[TopicPartition], dict[TopicPartition, tuple[int, str]]], Awaitable[None]]
 
 
 class Membership(Committer, ConsumerRebalanceListener):  # type: ignore[misc, unused-ignore]
     """The partitions of one consumer.
 
     - `first`: returns where partitions without a committed offset begin.
+    - `inherit`: is given the partitions and their commits, and replaces those that a shared group has passed.
     - `fence`: awaited with all partitions before their committed offsets are read.
     - `thrown_out`: when the group removed this member or its predecessors.
     - `holder`: see `AttemptNotes`.
@@ -73,13 +75,14 @@ class Membership(Committer, ConsumerRebalanceListener):  # type: ignore[misc, un
         settings: Settings,
         *,
         first: First,
+        inherit: Inherit | None = None,
         fence: Callable[[Collection[TopicPartition]], Awaitable[None]] | None = None,
         manual: bool = False,
         thrown_out: list[float] | None = None,
         holder: str = "",
     ) -> None:
         super().__init__(consumer, subscription, settings, manual)
-        self._first, self._fence = first, fence
+        self._first, self._inherit, self._fence = first, inherit, fence
         self.rebalancing = False
         self._holder = holder
         self._epochs = 0
@@ -157,6 +160,8 @@ class Membership(Committer, ConsumerRebalanceListener):  # type: ignore[misc, un
         stable = self._fence is not None
         left = {tp: part.committed for tp, part in self.parts.items()}
         committed = await consumer.committed_offsets(assigned, stable=stable) if assigned else {}
+        if self._inherit is not None:
+            await self._inherit(consumer, assigned, committed)
         unknown = [tp for tp in assigned if tp not in committed and not self._keeps(tp, UNKNOWN)]
         first = await self._first(unknown) if unknown else {}
         before, self.parts = self.parts, {}

@@ -10,10 +10,12 @@ from aiokafka import TopicPartition
 from streamfw.broker import Delivery
 from streamfw.brokerkit.watermark import Watermark
 from streamfw.message import NO_HEADERS, ORIGIN_OFFSET, ORIGIN_PARTITION, REPLY_TO, TOMBSTONE, Headers
+from streamfw.shared.contracts import ONLY_FOR, is_for
+from streamfw_kafka.admin.group_status import SELECTIVE
+from streamfw_kafka.protocol.finished import MOST, finished_in, finished_word
 from streamfw_kafka.protocol.records import key_of, message_id_in, visible_headers
 
 from .attempts import AttemptNotes
-from .finished import MOST, finished_in, finished_word
 
 __all__ = ["KafkaDelivery", "Maker", "OwnedPartition", "maker_of"]
 
@@ -39,13 +41,14 @@ class OwnedPartition:
     - `told`, `told_at`, `told_done`: the facts of the last commit, its time, and `done_behind` at that time.
     - `finished`: which offsets were finished before this epoch, as a digit per offset from `start` on (0: finished).
     - `due`: in a retry topic, when the waiting messages may run (milliseconds since 1970), as a heap.
+    - `letters`: the deliveries that were just made include a requeued dead letter.
     - `notes`: the attempts of its unfinished messages.
     - `unsure`: the offset of a transaction that may have been committed (-1: none). A lower commit would undo it.
     """
 
     __slots__ = (
-        "asked", "blocking", "bound", "committed", "due", "epoch", "finished", "gaps", "live", "low", "mark", "notes",
-        "sent", "shut", "since", "start", "told", "told_at", "told_done", "tp", "unsure",
+        "asked", "blocking", "bound", "committed", "due", "epoch", "finished", "gaps", "letters", "live", "low", "mark",
+        "notes", "sent", "shut", "since", "start", "told", "told_at", "told_done", "tp", "unsure",
     )  # fmt: skip
 
     def __init__(
@@ -62,7 +65,7 @@ class OwnedPartition:
         self.unsure = UNKNOWN
         self.gaps = 0
         self.live = True
-        self.shut = self.bound = False
+        self.shut = self.bound = self.letters = False
         self.asked = 0
         self.due: list[int] = []
 
@@ -94,6 +97,18 @@ class OwnedPartition:
         if self.mark.end - self.start >= len(self.finished):
             self.finished = ""
         return left
+
+    def meet_letter(self) -> bool:
+        """Note that a record has the header `ONLY_FOR`. Returns True."""
+        self.letters = True
+        return True
+
+    def without_foreign(self, deliveries: Sequence[KafkaDelivery], group: str) -> list[KafkaDelivery]:
+        """Return the deliveries except the requeued letters of other groups, which count as settled."""
+        self.letters = False
+        foreign = {one.offset for one in deliveries if one.may_ask and not is_for(one, group)}
+        self.mark.resolve_all(sorted(foreign))
+        return [one for one in deliveries if one.offset not in foreign]
 
     def restore_attempts(self, deliveries: Sequence[KafkaDelivery]) -> None:
         """Continue the count of messages that a former owner has tried."""
@@ -142,7 +157,7 @@ class OwnedPartition:
     def facts(self, done: int = 0, position: int = UNKNOWN) -> str:
         """Return the facts that are stored beside a committed offset; see `group_status.Facts`. `done` of the open
         messages count as settled, by a transaction that commits `position`."""
-        known = f"open={self.mark.open - done} read={self.mark.end}"
+        known = f"open={self.mark.open - done} read={self.mark.end} {SELECTIVE}"
         if self.due:
             known += f" due={-(-self.due[0] // 1000)}"
         known += f" {self.notes.words(position if done else self.mark.position)}"
@@ -245,7 +260,9 @@ def maker_of(order: str | None, bundled: bool) -> Maker:
                 name=name,
                 body=TOMBSTONE if (value := r.value) is None else value,
                 raw_headers=(pairs := r.headers) or NO_HEADERS,
-                may_ask=REPLY_TO in dict(pairs) if pairs else False,
+                may_ask=(ONLY_FOR in (names := dict(pairs)) and part.meet_letter()) or REPLY_TO in names
+                if pairs
+                else False,
                 offset=r.offset,
                 raw_key=r.key,
                 published=r.timestamp,
@@ -261,7 +278,9 @@ def maker_of(order: str | None, bundled: bool) -> Maker:
                 name=name,
                 body=TOMBSTONE if (value := r.value) is None else value,
                 raw_headers=(pairs := r.headers) or NO_HEADERS,
-                may_ask=REPLY_TO in dict(pairs) if pairs else False,
+                may_ask=(ONLY_FOR in (names := dict(pairs)) and part.meet_letter()) or REPLY_TO in names
+                if pairs
+                else False,
                 lane=(key := r.key),
                 offset=r.offset,
                 raw_key=key,
@@ -278,7 +297,9 @@ def maker_of(order: str | None, bundled: bool) -> Maker:
                 name=name,
                 body=TOMBSTONE if (value := r.value) is None else value,
                 raw_headers=(pairs := r.headers) or NO_HEADERS,
-                may_ask=REPLY_TO in dict(pairs) if pairs else False,
+                may_ask=(ONLY_FOR in (names := dict(pairs)) and part.meet_letter()) or REPLY_TO in names
+                if pairs
+                else False,
                 bundle=part.tp,
                 offset=r.offset,
                 raw_key=r.key,

@@ -216,6 +216,8 @@ class KafkaSource(Source):
                 self._damaged.read(tp)
             if part.finished:
                 some = part.without_finished(some)
+            if part.letters:
+                some = part.without_foreign(some, self._subscription.group)
             found += self._waiting.take(some, time.time()) if tp.topic == self._opening.retry_name else some
             if part.notes.by_offset:
                 part.restore_attempts(some)

@@ -1,15 +1,17 @@
-"""A topic, opened for one shared reader. It has no consumer group: the journal is the only position."""
+"""A topic, opened for one shared reader. The journal has its position, and Kafka a copy; see `mirrors`."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Mapping, Sequence
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
 from aiokafka import TopicPartition
+from aiokafka.errors import GroupAuthorizationFailedError
 from aiokafka.protocol.metadata import MetadataRequest
 
 from streamfw.broker import Position
@@ -17,16 +19,17 @@ from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.message import TOMBSTONE, Headers
-from streamfw.shared.contracts import ReadableLog, SharedDelivery, Survey, Unreadable
+from streamfw.shared.contracts import Progress, ReadableLog, SharedDelivery, Survey, Unreadable
 from streamfw.shared.requests import OFFSET_BITS, OFFSET_MASK, Scan, key_hash, packed
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.admin.groups import offsets_of, partitions_of
+from streamfw_kafka.admin.mirrors import Mirror, progress_in, read_mirrors, write_mirrors
+from streamfw_kafka.admin.topic_id import NO_ID, topic_id
 from streamfw_kafka.protocol.link import Connector
 from streamfw_kafka.protocol.records import MESSAGE_ID, key_of, message_id_in, visible_headers
 from streamfw_kafka.topic import Topic
 
 from .chunks import CACHE, LARGE, SMALL, Chunk, Chunks
-from .topic_id import NO_ID, topic_id
 
 log = logging.getLogger("streamfw.kafka")
 
@@ -58,11 +61,12 @@ class TopicLog(ReadableLog):
         self._chunks = Chunks(self._cluster, topic.name, settings.isolation == "read_committed")
         self._patience = min(5.0, settings.request_timeout / 2)
         self._loop = asyncio.get_running_loop()
-        self._id, self._refreshed = NO_ID, -math.inf
+        self.epoch, self._refreshed = NO_ID, -math.inf
         self._leaders: Sequence[int] = ()
         self._starts: dict[int, int] = {}
         self._ends: dict[int, int] = {}
         self._unreadable: dict[int, tuple[float, str]] = {}
+        self._took: dict[TopicPartition, int] = {}
         self._grown: Callable[[], None] | None = None
         self._watching: dict[int, asyncio.Task[None]] = {}
 
@@ -71,6 +75,68 @@ class TopicLog(ReadableLog):
         await partitions_of(self._cluster, self.name)
         metadata = await self._cluster.nodes.ask(MetadataRequest([]), "asking for the cluster's id")
         self.identity = f"kafka:{metadata.cluster_id}:{self.name}"
+        await self._refresh()
+
+    def has_epoch(self, epoch: str) -> bool:
+        return bool(epoch) and (epoch == self.epoch or NO_ID in (epoch, self.epoch))
+
+    async def positions_of(self, group: str, row: int) -> dict[str, Collection[Progress]]:
+        cluster, found = self._cluster, {}
+        mirrors = await read_mirrors(cluster, group, self.name)
+        mirrors = {tp: one for tp, one in mirrors.items() if self.has_epoch(one.topic_id)}
+        try:
+            commits = await self._commits_of(group, is_new=not row)
+        except BrokerRefused as error:
+            if not isinstance(error.__cause__, GroupAuthorizationFailedError):
+                raise
+            log.warning("a consumer group's position in %r cannot be taken over: %s", self.name, error)
+            commits = {}
+        self._took = {tp: offset for tp, (offset, _) in commits.items()}
+        if any(tp not in mirrors or mirrors[tp].took != offset for tp, offset in self._took.items()):
+            found["the commits of its consumer group"] = {tp: progress_in(*one) for tp, one in commits.items()}
+        if any(one.row > row for one in mirrors.values()):  # the store has lost rows, or the group was forgotten
+            found["the position that Kafka has for it"] = {tp: one.progress for tp, one in mirrors.items()}
+        ends = await cluster.ends(self.name) if found else {}
+        return {
+            what: [
+                Progress((tp.partition << OFFSET_BITS) + first, digits[: max(0, ends[tp] - first)])
+                for tp, (first, digits) in some.items()
+                if tp in ends
+            ]
+            for what, some in found.items()
+        }
+
+    async def _commits_of(self, group: str, is_new: bool) -> dict[TopicPartition, tuple[int, str]]:
+        """Return the commits of the consumer group with this name. Reports what a shared reader cannot take over."""
+        cluster, what = self._cluster, f"the consumer group {group!r} of {self.name!r}"
+        commits = await cluster.committed_with_text(group)
+        retry = f"{self.name}.{group}.retry"
+        if retries := {tp: offset for tp, (offset, _) in commits.items() if tp.topic == retry}:
+            ends = await cluster.ends(retry)
+            if waiting := sum(max(0, ends.get(tp, 0) - offset) for tp, offset in retries.items()):
+                text = (
+                    f"Kafka: {what} has up to {waiting} messages in {retry!r}, which a shared reader would never get: "
+                    "let the former subscriber finish them, or skip them with `streamfw kafka seek --group "
+                    f"{group} --topic {retry} --to latest`"
+                )
+                if is_new:
+                    raise BrokerRefused(text)
+                log.warning("%s", text)
+        commits = {tp: one for tp, one in commits.items() if tp.topic == self.name}
+        members = (await cluster.group(group)).members if commits else ()
+        if any(tp.topic == self.name for member in members for tp in member.partitions):
+            log.warning("%s still has members: until they stop, the shared reader handles their messages too", what)
+        return commits
+
+    async def report(
+        self, group: str, progress: Callable[[], Mapping[int, Progress]], row: int, readers: int, seconds: float
+    ) -> None:
+        until, mirrors = math.ceil(time.time() + seconds * bool(readers)), {}
+        for partition, (first, digits) in progress().items():
+            if partition < len(self._leaders):
+                tp, offsets = TopicPartition(self.name, partition), Progress(first & OFFSET_MASK, digits)
+                mirrors[tp] = Mirror(offsets, self.epoch, row, readers, until, self._took.get(tp, -1))
+        await write_mirrors(self._cluster, group, mirrors)
 
     def watch(self, grown: Callable[[], None]) -> None:
         self._grown = grown
@@ -102,19 +168,19 @@ class TopicLog(ReadableLog):
         self._leaders = await cluster.leaders(self.name, fresh=True) or ()
         if not self._leaders:
             raise BrokerUnavailable(f"Kafka: topic {self.name!r} does not exist any more")
-        self._id = await cluster.patiently("asking for a topic's id", lambda: topic_id(cluster.nodes, self.name))
+        self.epoch = await topic_id(cluster, self.name)
         self._starts = _addresses(await cluster.earliest(self._led()))
         self._refreshed = self._loop.time()
 
     async def survey(self, positions: Mapping[int, int], epoch: str, most: int) -> Survey:
-        if self._loop.time() > self._refreshed + _KEPT or epoch != self._id:
+        if self._loop.time() > self._refreshed + _KEPT or epoch != self.epoch:
             await self._refresh()
         starts = self._starts
         ends = self._ends = _addresses(await self._cluster.latest([TopicPartition(self.name, p) for p in starts]))
         survey = Survey([(starts[partition], end) for partition, end in ends.items()])
         if self._grown is not None:
             if restart := await self._restart(positions, epoch):
-                return Survey(survey.bounds, restart=(self._id, restart))
+                return Survey(survey.bounds, restart=(self.epoch, restart))
             for leader in set(self._leaders) - self._watching.keys() - {-1}:
                 self._watching[leader] = asyncio.create_task(self._watch(leader, self._grown), name="streamfw watch")
         firsts = {p: first for p, end in ends.items() if (first := max(starts[p], positions.get(p, 0))) < end}
@@ -136,14 +202,14 @@ class TopicLog(ReadableLog):
             except ValueError as error:
                 raise BrokerRefused(f"Topic(start={self._topic.start!r}): {error}") from None
         lost = list(self._ends)
-        if epoch == self._id or NO_ID in (epoch, self._id):
+        if self.has_epoch(epoch):
             short = [p for p, end in self._ends.items() if positions.get(p, 0) > end]
             lost = [p for p in short if await self._chunks.fetch(positions[p], 1) is None]
         if not lost:
             return []
-        before = self._id
+        before = self.epoch
         await self._refresh()
-        if self._id != before:
+        if self.epoch != before:
             raise BrokerUnavailable(f"Kafka: topic {self.name!r} was created again")
         text = "topic %r was created again or has lost records: its partitions %s are read from their %s"
         log.warning(text, self.name, lost, self._topic.truncated)

@@ -8,13 +8,18 @@ from functools import cached_property
 
 from streamfw.administration import RetryingMessage
 from streamfw.broker import QueueStatus, Subscription
+from streamfw.errors import BrokerRefused
 from streamfw.message import Message
-from streamfw.shared.contracts import JournalStore, Removed
+from streamfw.shared.contracts import Progress, Removed
+from streamfw.shared.handover import forget
 from streamfw.shared.inspection import inspecting, retries_in, status_of, waiting_in
 from streamfw.shared.options import Shared
 from streamfw.shared.replica import Replica
 from streamfw.shared.source import SharedSources
 from streamfw_kafka.admin.cluster import Cluster, MissingTopic
+from streamfw_kafka.admin.groups import withdraw
+from streamfw_kafka.admin.mirrors import FORGOTTEN, Mirror, in_use, read_mirrors, write_mirrors
+from streamfw_kafka.admin.topic_id import topic_id
 from streamfw_kafka.settings import Settings
 from streamfw_kafka.topic import Topic
 
@@ -37,7 +42,7 @@ def shared_mistakes(shared: Shared, subscription: Subscription) -> list[str]:
 
 
 class SharedTopics(SharedSources):
-    """See `Logs`. Kafka does not know shared groups, so commands find them by the subscriptions of an app."""
+    """See `Logs`. Commands find the store of a group by the subscriptions of an app. Otherwise they use its mirror."""
 
     settings: Settings
     cluster: Cluster
@@ -58,11 +63,11 @@ class SharedTopics(SharedSources):
         return opened
 
     @asynccontextmanager
-    async def _inspecting(self, shared: Shared, group: str) -> AsyncIterator[tuple[TopicLog, Replica, JournalStore]]:
+    async def _inspecting(self, shared: Shared, group: str) -> AsyncIterator[tuple[TopicLog, Replica]]:
         async with shared.connect_store() as store:
             log = await self.open_log(shared.log)
             async with inspecting(log, store, group) as replica:
-                yield log, replica, store
+                yield log, replica
 
     @cached_property
     def listed_groups(self) -> dict[tuple[str, str], Shared]:
@@ -77,7 +82,9 @@ class SharedTopics(SharedSources):
         for one in subscriptions:
             if isinstance(one.source, Shared):
                 with suppress(Removed, MissingTopic):
-                    async with self._inspecting(one.source, one.group) as (log, replica, _):
+                    async with self._inspecting(one.source, one.group) as (log, replica):
+                        if not log.has_epoch(replica.machine.epoch):  # it has not read this topic yet
+                            continue
                         found = [q for q in found if q.name != one.name or q.group not in ("", one.group)]
                         found.append(await status_of(log, replica, one.group))
                         self.listed_groups[one.name, one.group] = one.source
@@ -86,20 +93,32 @@ class SharedTopics(SharedSources):
     async def peek_shared(self, shared: Shared, group: str, limit: int) -> Sequence[Message]:
         """See `Administration.peek`."""
         with suppress(Removed, MissingTopic):
-            async with self._inspecting(shared, group) as (log, replica, _):
+            async with self._inspecting(shared, group) as (log, replica):
                 return await waiting_in(log, replica, limit)
         return ()
 
     async def shared_retries(self, shared: Shared, subscription: Subscription, limit: int) -> Sequence[RetryingMessage]:
         """See `Retrying.retries`."""
         with suppress(Removed, MissingTopic):
-            async with self._inspecting(shared, subscription.group) as (log, replica, _):
+            async with self._inspecting(shared, subscription.group) as (log, replica):
                 return await retries_in(log, replica, limit)
         return ()
 
-    async def withdraw_shared(self, shared: Shared, group: str) -> int:
-        """See `Administration.withdraw`."""
-        async with self._inspecting(shared, group) as (log, replica, store):
-            status = await status_of(log, replica, group)
-            await store.drop_journal(log.identity, group)
-        return (status.waiting or 0) + (status.delayed or 0)
+    async def withdraw_group(self, name: str, group: str) -> int:
+        """Remove a consumer group or a shared one. Without its store, the journal follows when the group returns."""
+        cluster, left = self.cluster, None
+        mirrors = await read_mirrors(cluster, group, name)
+        if (shared := self.listed_groups.get((name, group))) is not None:
+            async with shared.connect_store() as store:
+                with suppress(Removed, MissingTopic):
+                    left = await forget(await self.open_log(shared.log), store, group)
+        if left is None and any(one.running for one in mirrors.values()):
+            raise BrokerRefused(f"group {group!r} still reads {name!r}; stop its processes first")
+        uncommitted = await withdraw(cluster, name, group)
+        if left is None and not in_use(mirrors):
+            return uncommitted
+        ends, epoch = await cluster.ends(name), await topic_id(cluster, name)
+        if mirrors:
+            await write_mirrors(cluster, group, {tp: Mirror(Progress(at), epoch, FORGOTTEN) for tp, at in ends.items()})
+        unfinished = [ends[tp] - one.progress.first - one.progress.digits.count("0") for tp, one in mirrors.items()]
+        return max(0, sum(unfinished)) if left is None else left

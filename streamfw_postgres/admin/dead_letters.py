@@ -24,6 +24,7 @@ import msgspec
 from streamfw.broker import DeadLetters
 from streamfw.errors import NotPutBack
 from streamfw.message import ORIGIN, ORIGIN_GROUP, Message, original_headers
+from streamfw.shared.contracts import ONLY_FOR, only_for
 from streamfw.tables.letters import copied_row
 from streamfw.tables.routes import TableRoutes
 from streamfw_postgres.log.tables import INTAKE, INTAKE_OF_GROUP_SQL
@@ -188,11 +189,11 @@ class PostgresDeadLetters(DeadLetters):
             if not rows:
                 return _Batch(0, None, Counter(), Counter())
             plain, in_tables, refused = await self._restored(connection, rows)
-            consumers = await self._groups(connection, {_origin(row["headers"]) for row in plain})
+            consumers, shared = await self._groups(connection, {_origin(row["headers"]) for row in plain})
             back = [row for row in plain if consumers.get(_origin(row["headers"])) is not None]
             ids = [row["id"] for row in back]
             to = [consumers[_origin(row["headers"])] for row in back]
-            restored = [headers.encode(original_headers(headers.readable(row["headers"]))) for row in back]
+            restored = [_requeued_headers(row["headers"], _origin(row["headers"]) in shared) for row in back]
             if back:
                 await connection.execute(self._sql["requeue"], ids, to, restored)
             back += in_tables
@@ -220,17 +221,21 @@ class PostgresDeadLetters(DeadLetters):
             await connection.execute(self._sql["discard"], [letter["id"] for letter in moved])
         return plain, moved, refused
 
-    async def _groups(self, connection: asyncpg.Connection, origins: Iterable[Origin]) -> dict[Origin, int]:
-        """Return the consumers of the origins that exist."""
+    async def _groups(
+        self, connection: asyncpg.Connection, origins: Iterable[Origin]
+    ) -> tuple[dict[Origin, int], set[Origin]]:
+        """Return the consumers of the origins that exist, and the origins that are no queues but shared groups."""
         found: dict[Origin, int] = {}
+        shared: set[Origin] = set()
         for origin in origins:
             if all(origin) and "\0" not in "".join(origin):
                 consumer = await connection.fetchval(self._sql["group"], *origin)
                 if consumer is None and await connection.fetchval(self._sql["group"], origin[0], INTAKE):
                     consumer = await connection.fetchval(placed(INTAKE_OF_GROUP_SQL, self._schema), *origin)
+                    shared.add(origin)
                 if consumer is not None:
                     found[origin] = consumer
-        return found
+        return found, shared
 
     async def _copies(
         self, connection: asyncpg.Connection, letters: Sequence[asyncpg.Record], others: Sequence[int], end: int
@@ -278,6 +283,12 @@ class PostgresDeadLetters(DeadLetters):
 
 def _identity(row: asyncpg.Record) -> tuple[object, ...]:
     return row["created_at"], row["message_id"], row["key"], row["headers"], row["hash"]
+
+
+def _requeued_headers(stored: bytes | None, into_log: bool) -> bytes | None:
+    """Return the original headers. In a log, they name the group, which may have been a queue when it failed."""
+    original = original_headers(headers.readable(stored))
+    return headers.encode(original.merged({ONLY_FOR: only_for(*_origin(stored))}) if into_log else original)
 
 
 def _origin(raw: bytes | None) -> Origin:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Final
 
 import asyncpg
@@ -60,7 +60,7 @@ class OpenLog(ReadableLog):
 
     def __init__(self, table: LogTable, start: Position = "earliest") -> None:
         self.table, self._start = table, start
-        self.name, self.identity = table.name, table.identity
+        self.name, self.identity, self.epoch = table.name, table.identity, table.identity
         self._unwatch: Callable[[], None] | None = None
         self._trimmed = asyncio.get_running_loop().time() - 55.0
         self._trimming: asyncio.Task[None] | None = None
@@ -96,6 +96,9 @@ class OpenLog(ReadableLog):
             self._trouble.worked()
         except BrokerError as error:
             self._trouble.failed(error)
+
+    async def stored_after(self, moment: float) -> list[int]:
+        return list((await self.table.fetch(_FIND, datetime.fromtimestamp(moment, UTC)))[0][0])
 
     async def rescan(self, first: int, end: int) -> Scan:
         return Scan(first, end, (await self.table.fetch(_HASHES, first, end))[0][0])

@@ -11,6 +11,25 @@ _APPEND = "call {schema}.journal_append($1, $2, $3, $4, null, null)"
 _READ = "select times, unseen from {schema}.journal_add($1, $2, $3, $4)"
 _SAVE = "select {schema}.journal_save($1, $2, $3, $4)"
 _SNAPSHOTS = "select number, at, data from {schema}.journal_snapshot where journal = $1 order by number desc"
+# Each subscriber has a row under the negative id of its journal, where `at` is the end of its presence. A table of its
+# own would need a migration and new grants. $1 journal, $2 subscriber, $3 seconds. Counts the other subscribers.
+_NOW = "(date_part('epoch', statement_timestamp()) * 1000000)::bigint"
+_OTHERS = "from {schema}.journal_row where journal = -$1::int and number <> $2"
+_ATTEND = f"""
+with expired as (
+  delete from {{schema}}.journal_row
+  where journal = -$1::int and number = any(array(select number {_OTHERS} and at < {_NOW} for update skip locked)))
+insert into {{schema}}.journal_row (number, at, journal, data)
+select $2, {_NOW} + ($3::float8 * 1000000)::bigint, -id, '' from {{schema}}.journal where id = $1
+on conflict (journal, number) do update set at = excluded.at
+returning (select count(*) {_OTHERS} and at > {_NOW})"""
+_ATTENDANCE = f"""
+select count(*) filter (where at > {_NOW}), greatest(0, {_NOW} - max(at)) / 1e6::float8
+from {{schema}}.journal_row where journal = -$1::int having count(*) > 0"""
+DROP_JOURNALS = """
+with j as (select id from {schema}.journal where log = $1 and ($2::text is null or grp = $2)),
+absent as (delete from {schema}.journal_row where journal = any(array(select -id from j)))
+select id, {schema}.journal_drop(id) from j"""
 
 
 def channel_of_journal(number: int) -> str:
@@ -36,7 +55,9 @@ class PostgresJournal(Journal):
     async def snapshots(self) -> Sequence[tuple[int, int, bytes]]:
         rows = await self._role.fetch(statement(_SNAPSHOTS, self._schema), self._id)
         if not rows:
-            raise Removed(f"Postgres: the shared group {self._group!r} was removed; it begins anew after a restart")
+            raise Removed(
+                f"Postgres: the shared group {self._group!r} was removed; restart its subscribers if it is needed"
+            )
         return [(number, at, data) for number, at, data in rows]
 
     async def exchange(self, seen: int, stamp: int, row: bytes | None) -> Tail | None:
@@ -48,6 +69,14 @@ class PostgresJournal(Journal):
 
     async def save(self, seen: int, stamp: int, snapshot: bytes) -> None:
         await self._role.fetch(statement(_SAVE, self._schema), self._id, seen, stamp, snapshot)
+
+    async def attend(self, reader: int, seconds: float) -> int:
+        rows = await self._role.fetch(statement(_ATTEND, self._schema), self._id, reader, seconds)
+        return int(rows[0][0]) + (seconds > 0) if rows else 0
+
+    async def attendance(self) -> tuple[int | None, float | None]:
+        rows = await self._role.fetch(statement(_ATTENDANCE, self._schema), self._id)
+        return (rows[0][0], rows[0][1]) if rows else (None, None)
 
     def close(self) -> None:
         self._unwatch()

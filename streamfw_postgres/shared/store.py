@@ -19,8 +19,10 @@ from streamfw.broker import DeadLetters, QueueStatus, Subscription
 from streamfw.errors import BrokerError, BrokerRefused
 from streamfw.message import Message
 from streamfw.shared.contracts import JournalStore, Removed
+from streamfw.shared.handover import FORGOTTEN, forget, mark_forgotten
 from streamfw.shared.inspection import inspecting, retries_in, status_of, waiting_in
 from streamfw.shared.source import SharedSources
+from streamfw.sqs.contracts import GROUP as SQS_GROUP
 from streamfw_postgres.admin.administration import PostgresAdministration
 from streamfw_postgres.consume.polling import Poller
 from streamfw_postgres.errors import is_locked
@@ -31,13 +33,15 @@ from streamfw_postgres.log.tables import INTAKE, LOGS
 from streamfw_postgres.publish.encoding import Item
 from streamfw_postgres.publish.notifications import Wakes
 
-from .journal import PostgresJournal, channel_of_journal
+from .into_queue import into_queue
+from .journal import DROP_JOURNALS, PostgresJournal, channel_of_journal
 from .tables import JOURNALS
 
 _LEARN_AFTER: Final = (5000, 30.0)  # published messages and seconds between two looks for logs
 _ANY = f"select from {{schema}}.consumer where grp = '{INTAKE}' and ($1::text is null or queue = $1) limit 1"
 _BESIDE_QUEUE: Final = " (log)"  # marks a shared group that has the name of a queue's group
 _QUEUE_GROUP = "select from {schema}.consumer where queue = $1 and grp = $2"
+_NEW_BESIDE_LOG = f"select where exists ({_ANY}) and not exists ({_QUEUE_GROUP})"
 _LOGS = "select id, name, cardinality(starts), intake from {schema}.log where $1::text is null or name = $1"
 _CREATE = "select id, name, cardinality(starts), intake from {schema}.log_create($1, $2, $3)"
 _LOCK = "select from {schema}.log_locked($1)"
@@ -46,7 +50,8 @@ with records as (delete from {schema}.log_record where log = $1) delete from {sc
 _REMOVE_INTAKE = f"select {{schema}}.remove_group($1, '{INTAKE}')"
 _GROUPS = "select id, grp from {schema}.journal where log = $1 and ($2::text is null or grp = $2) order by grp"
 _CREATE_JOURNAL = "select {schema}.journal_create($1, $2)"
-_DROP_JOURNALS = f"select id, {{schema}}.journal_drop(id) from ({_GROUPS}) j"
+_HAS_SQS = "select where to_regclass('{schema}.sqs_queue') is not null"
+_SQS_QUEUE = "select from {schema}.sqs_queue where log = $1"
 
 
 class _Watcher:
@@ -134,7 +139,8 @@ class PostgresLogs(PostgresAdministration, SharedSources, JournalStore):
             async with connection.transaction():
                 await connection.execute(statement(_LOCK, schema), table.id)
                 await connection.execute(statement(_DROP, schema), table.id)
-                await connection.execute(statement(_DROP_JOURNALS, schema), table.identity, None)
+                for identity in (table.identity, table.identity + FORGOTTEN):
+                    await connection.execute(statement(DROP_JOURNALS, schema), identity, None)
                 await connection.execute(statement(_REMOVE_INTAKE, schema), table.name)
 
         await table.purge()
@@ -154,6 +160,17 @@ class PostgresLogs(PostgresAdministration, SharedSources, JournalStore):
         if subscription is not None and subscription.dead_letter is not None:
             await self.ensure_queue(subscription.dead_letter)
         return OpenLog(await self.create_log(log), log.start)
+
+    async def leave_log(self, name: str, group: str) -> None:
+        """Before a queue is registered: if its group has read a log of this name, give it the unfinished messages."""
+        if not await self._rows(_NEW_BESIDE_LOG, name, group):
+            return
+        for table in await self.logs(name):
+            groups = [row[1] for row in await self._rows(_GROUPS, table.identity, None)]
+            # As in a queue, messages are kept after the last group is forgotten.
+            if (group in groups or not groups) and not await self._is_sqs_queue(table, group):
+                with suppress(Removed):
+                    await into_queue(table, self, group, forgotten=not groups)
 
     async def append_to_log(self, items: Sequence[Item]) -> bool:
         """Store messages of one name directly, if it is a known log. Otherwise they reach a log by its intake."""
@@ -190,17 +207,23 @@ class PostgresLogs(PostgresAdministration, SharedSources, JournalStore):
 
     async def drop_journal(self, identity: str, group: str) -> None:
         """See `JournalStore.drop_journal`."""
-        for row in await self._rows(_DROP_JOURNALS, identity, group):
+        for row in await self._rows(DROP_JOURNALS, identity, group):
             self.available(channel_of_journal(row[0]))
 
     # -- administration
 
-    async def _groups_of(self, table: LogTable, group: str | None = None) -> list[QueueStatus]:
+    async def _is_sqs_queue(self, table: LogTable, group: str) -> bool:
+        return group == SQS_GROUP and bool(await self._rows(_HAS_SQS) and await self._rows(_SQS_QUEUE, table.id))
+
+    async def _groups_of(self, table: LogTable) -> list[QueueStatus]:
         found = []
-        for _, name in await self._rows(_GROUPS, table.identity, group):
+        for _, name in await self._rows(_GROUPS, table.identity, None):
             with suppress(Removed):
                 async with inspecting(log := OpenLog(table), self, name) as replica:
-                    found.append(await status_of(log, replica, name))
+                    status = await status_of(log, replica, name)
+                if await self._is_sqs_queue(table, name):  # its receivers are not known
+                    status = replace(status, consumers=None, unread=None)
+                found.append(status)
         return found
 
     async def _unread(self, table: LogTable) -> QueueStatus:
@@ -268,7 +291,15 @@ class PostgresLogs(PostgresAdministration, SharedSources, JournalStore):
                 status = await self._unread(table)
                 await self.drop_log(table)
                 return (status.waiting or 0) + (status.delayed or 0)
-            for status in await self._groups_of(table, group.removesuffix(_BESIDE_QUEUE)):
-                await self.drop_journal(table.identity, status.group)
-                return (status.waiting or 0) + (status.delayed or 0)
+            group = group.removesuffix(_BESIDE_QUEUE)
+            if await self._is_sqs_queue(table, group):
+                raise BrokerRefused(
+                    f"Postgres: {name!r} is an SQS queue, which cannot do without its group: discard its messages with "
+                    "PurgeQueue, or remove it with DeleteQueue"
+                )
+            with suppress(Removed):
+                return await forget(OpenLog(table), self, group)
+            return 0
+        for table in await self.logs(name):  # the log has the queue's messages too, and the group may become shared
+            await mark_forgotten(OpenLog(table), self, group)
         return await super().withdraw(name, group)

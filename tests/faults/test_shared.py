@@ -1,11 +1,30 @@
 """A shared group under faults."""
 
+import pytest
+
 from .shared import KILLED, SUSPENDED, judge, shared_run
+from .shared_operators import Account, operators_run
 
 
 async def test_each_fault_once(own_durable_postgres, tmp_path):
     counts = await shared_run(own_durable_postgres, tmp_path, seed=1, messages=6000, faults=6, members=2)
     assert (counts["handled"], len(counts["faults"])) == (6000, 5)
+
+
+@pytest.mark.parametrize("log", ["table", "topic"])
+async def test_each_operator_step_once(database, log, request):
+    url = request.getfixturevalue("kafka").url if log == "topic" else None
+    assert len((await operators_run(database.dsn, url, seed=1, steps=12))["operator_steps"]) == 6
+
+
+def test_the_account_objects_to_repeats_and_to_discarded_messages():
+    account = Account()
+    account.expect([1, 2])
+    account.finish(1)
+    account.discard(surely=True)
+    account.finish(1)
+    account.finish(2)
+    assert account.unexpected == [1, 2]
 
 
 def test_the_oracle_objects():

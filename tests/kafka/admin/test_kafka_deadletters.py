@@ -29,6 +29,7 @@ from streamfw.message import (
 from streamfw_kafka import Topic
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.admin.dead_letters import DEAD_SINCE, KafkaDeadLetters
+from streamfw_kafka.admin.group_status import SELECTIVE
 from streamfw_kafka.connection import KafkaConnection
 from tests.helpers import eventually
 from tests.kafka.kafka_apps import app_of, broker_of, committed, fill, filled, member, numbers, topic
@@ -282,18 +283,38 @@ async def test_the_only_group_of_a_topic_gets_it_there(kafka: Kafka, on: KafkaCo
     assert await letters.list() == []
 
 
-async def test_other_groups_do_not_get_it(kafka: Kafka, on: KafkaConnection) -> None:
-    """Without a retry topic there is no way to one group alone: refused, with who else reads it, and what to do."""
+@pytest.mark.parametrize("options", [{}, {"ordered_by": "key", "transactional": True}])
+async def test_other_groups_pass_over_it(kafka: Kafka, on: KafkaConnection, options: dict[str, Any]) -> None:
+    name, group, other = await dead(kafka), new_name("group"), new_name("other")
+    async with member(kafka, name, group) as one, member(kafka, name, other, **options) as two:
+        ids = await bury(on, name, b"1", group=group, key="k")
+        assert await (await on.dead_letters(f"{name}.dead")).requeue() == 1
+        assert [(back.message_id, back.headers.pairs) for back in await one.take(1)] == [(ids[0], ())]
+        await on.publish([outgoing(name, b"2", key="k")])
+        assert [later.body for later in await two.take(1)] == [b"2"]
+        await eventually(lambda: committed(kafka, name, other))
+
+
+async def test_it_stays_if_its_group_is_gone_or_if_it_would_replace_a_record(kafka: Kafka, on: KafkaConnection) -> None:
+    name, group, other = await topic(kafka, 1, cleanup_policy="compact"), new_name("group"), new_name("other")
+    await kafka.create_topic(f"{name}.dead", 1)
+    await bury(on, name, b"1", group=group, key="k")
+    for each, why in ((other, "does not read .* any more"), (group, "is compacted")):
+        await on.cluster.commit(each, {TopicPartition(name, 0): (0, SELECTIVE)})
+        with pytest.raises(NotPutBack, match=why):
+            await (await on.dead_letters(f"{name}.dead")).requeue()
+
+
+async def test_other_programs_do_not_get_it(kafka: Kafka, on: KafkaConnection) -> None:
+    """Their commits do not say that they pass over it: refused, with who else reads the topic, and what to do."""
     name, group, other = await dead(kafka), new_name("group"), new_name("other")
     for each in (group, other):
-        async with member(kafka, name, each):
-            await eventually(partial(committed, kafka, name, each))
+        await on.seek_group(each, name, "latest")
     ids = await bury(on, name, b"1", group=group)
     letters = await on.dead_letters(f"{name}.dead")
     said = (
         f"0 of 1 letters of '{name}.dead' were put back. What stays: 1 of group '{group}': .* goes to '{other}' as "
-        f"well. .*, retry_topic=True\\), with overtaking=True where it has ordered_by=. No members has '{other}'; .*: "
-        f"`streamfw kafka forget --group {other} --topic {name}`"
+        f"well, .*`streamfw kafka forget --group {other} --topic {name}`, or .*, retry_topic=True\\), with overtaking"
     )
     with pytest.raises(NotPutBack, match=said):
         await letters.requeue()

@@ -18,8 +18,8 @@ from streamfw_kafka import Topic
 from streamfw_kafka.consume import attempts as stored
 from streamfw_kafka.consume import recovery
 from streamfw_kafka.consume.attempts import AttemptNotes, State
-from streamfw_kafka.consume.finished import finished_in
 from streamfw_kafka.consume.partition import OwnedPartition
+from streamfw_kafka.protocol.finished import finished_in
 from tests.helpers import eventually, pumps_of
 from tests.kafka.kafka_apps import (
     all_committed,

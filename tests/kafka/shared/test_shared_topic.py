@@ -12,10 +12,11 @@ from aiokafka.admin import AIOKafkaAdminClient
 
 from streamfw import App, DeadLetter, Retry, Shared, subscriber
 from streamfw.broker import Subscription
-from streamfw.errors import BrokerUnavailable
+from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.shared.reader import Reader
 from streamfw.testing.conformance._kit import outgoing
 from streamfw_kafka import KafkaBroker, Topic
+from streamfw_kafka.protocol.finished import finished_word
 from streamfw_kafka.shared import chunks, topic_log
 from streamfw_postgres import Log, PostgresBroker
 from tests.helpers import eventually
@@ -147,6 +148,51 @@ async def test_two_groups_with_dead_letters_and_commands(site):
     assert [one.body for one in await admin.peek(subscriptions[0])] == [b"3"]
     assert await admin.withdraw(site.name, "fails") == 1
     assert not await admin.peek(subscriptions[0])
+
+
+async def test_commands_know_a_group_without_its_store(site):
+    name, shared = site.name, Shared(Topic(site.name), store="db")
+
+    async def listed():
+        return [(one.group, one.waiting, one.consumers) for one in await admin.queues() if one.name == name]
+
+    @subscriber(shared, group="g")
+    async def handle(number: int) -> None:
+        seen.append(number)
+
+    seen = []
+    async with site.brokers["default"].connect() as admin:
+        async with App(handle, brokers=site.brokers).running():
+            assert await listed() == [("g", 0, 1)]
+            with pytest.raises(BrokerRefused, match="still reads"):
+                await admin.withdraw(name, "g")
+            await site.send([1])
+            await eventually(lambda: seen)
+        await site.send([2])
+        assert await listed() == [("g", 1, 0)]
+        assert [one.body for one in await admin.peek(Subscription(name, "g"))] == [b"2"]
+        with pytest.raises(BrokerRefused, match=r"App\.seek"):
+            await admin.seek_group("g", name, "earliest")
+        assert [await admin.withdraw(name, "g"), await admin.withdraw(name, "g")] == [1, 0]
+        assert await listed() == [("", 2, 0)]
+    await site.send([3])
+    async with App(handle, brokers=site.brokers).running():
+        await eventually(lambda: 3 in seen)
+    assert seen == [1, 3]
+
+
+async def test_a_consumer_group_is_continued(site):
+    await site.send(range(6))
+    cluster, retry = site.connection.cluster, f"{site.name}.g.retry"
+    await site.connection.publish([outgoing(retry, b"9")])
+    commits = {TopicPartition(site.name, 0): (2, finished_word(2, "101")), TopicPartition(retry, 0): (0, "")}
+    await cluster.commit("g", commits)
+    with pytest.raises(BrokerRefused, match=f"1 messages in '{retry}'"):
+        async with site.reader():
+            pass
+    await site.connection.seek_group("g", retry, "latest")
+    async with site.reader(start="latest") as reader:
+        assert await take(reader, 3) == [2, 4, 5]
 
 
 async def test_many_keys_in_turn_download_a_backlog_about_once(site, monkeypatch):

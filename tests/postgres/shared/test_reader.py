@@ -8,9 +8,11 @@ import pytest
 from streamfw import App, Shared, subscriber
 from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused, BrokerUnavailable
+from streamfw.message import Headers
 from streamfw.shared import replica, snapshots
-from streamfw.shared.contracts import Removed
+from streamfw.shared.contracts import ONLY_FOR, Removed, only_for
 from streamfw.shared.reader import Reader
+from streamfw.sqs.contracts import Definition
 from streamfw.testing.conformance._kit import outgoing
 from streamfw_postgres import Log
 from tests.helpers import eventually
@@ -338,17 +340,54 @@ async def test_a_ready_message_does_not_pass_many_due_ones(site):
 
 
 async def test_a_group_is_a_queue_or_shared(site):
-    await (await site.reader()).close()
-    admin = site.connection
-    await site.send("a1")
+    reader = await site.reader()
+    admin, shared = site.connection, Subscription("jobs", "g", source=Shared(Log("jobs")))
+    await site.send("a1", "b1", "c1")
+    await reader.finish([(await reader.receive(3, LONG))[1].receipt])
+    await reader.close()
+    await site.send("x1", headers=Headers({ONLY_FOR: only_for("jobs", "other")}))
+    await site.send("d1", delay=LONG)
+    await site.sql.execute(PUBLISH, b"between")
+    source = await admin.open(shared)
+    with pytest.raises(BrokerUnavailable, match="when its shared subscribers have stopped"):
+        await admin.open(Subscription("jobs", "g"))
+    with pytest.raises(BrokerRefused, match="still reads"):
+        await admin.withdraw("jobs", "g")
+    assert [(one.consumers, one.unread) for one in await admin.queues()] == [(1, 0)]
+    await source.close()
     await (await admin.open(Subscription("jobs", "g"))).close()
-    await site.send("a2")
+    assert texts(await admin.peek(Subscription("jobs", "g"))) == ["a1", "c1", "between", "d1"]
     with pytest.raises(BrokerRefused, match="streamfw forget jobs --group g"):
-        await admin.open(Subscription("jobs", "g", source=Shared(Log("jobs"))))
+        await admin.open(shared)
     with pytest.raises(BrokerRefused, match="is a log"):
         await admin.dead_letters("jobs")
-    assert [(one.group, one.waiting) for one in await admin.queues()] == [("g", 1), ("g (log)", 2)]
-    assert [await admin.withdraw("jobs", group) for group in ("g (log)", "g")] == [2, 1]
+    await admin.open_journal(site.table.identity, "g")  # as an earlier release leaves it
+    assert [(one.group, one.waiting) for one in await admin.queues()] == [("g", 3), ("g (log)", 5)]
+    assert [await admin.withdraw("jobs", group) for group in ("g (log)", "g")] == [6, 4]
+    await site.send("new")
+    assert await take(await site.reader()) == ["new"]
+
+
+@pytest.mark.parametrize("running", [False, True])
+async def test_a_log_that_has_lost_records_is_read_again(site, caplog, running):
+    reader = await site.reader()
+    await site.send("a1", "a2", "a3")
+    assert len(await take(reader)) == 3
+    if not running:
+        await reader.close()
+    await site.sql.execute("delete from streamfw.log_record where address > 0")
+    new = ["b1"] if running else ["b1", "b2", "b3"]
+    await site.send(*new)
+    assert await take(reader if running else await site.reader(), wait=LONG) == new
+    assert "has lost records that its journal knows" in caplog.text
+
+
+async def test_the_group_of_an_sqs_queue_is_not_forgotten(site):
+    admin = await site.connect()
+    await (await admin.sqs_catalog()).create("jobs", Definition(b"secret", {}, {}), None, 0)
+    with pytest.raises(BrokerRefused, match=r"is an SQS queue.*PurgeQueue"):
+        await admin.withdraw("jobs", "sqs")
+    assert [(one.group, one.consumers, one.unread) for one in await admin.queues()] == [("sqs", None, None)]
 
 
 async def test_a_locked_log_or_journal_holds_up_no_queue(site):

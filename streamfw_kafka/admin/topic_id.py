@@ -21,6 +21,8 @@ from streamfw.errors import BrokerError
 from streamfw_kafka.errors import response_error
 from streamfw_kafka.protocol.nodes import Nodes
 
+from .cluster import Cluster
+
 _TEXT = CompactString("utf-8")
 _ID = (("high", Int64), ("low", Int64))
 _TAGS = ("tags", TaggedFields)
@@ -66,8 +68,12 @@ class _Metadata(Request[_Question]):  # type: ignore[misc]
 NO_ID = "0:0"
 
 
-async def topic_id(nodes: Nodes, topic: str) -> str:
-    """Return the id, or `NO_ID` on an older server. Raises `BrokerError` or `KafkaError`."""
+async def topic_id(cluster: Cluster, topic: str) -> str:
+    """Return the id, or `NO_ID` on an older server. Raises `BrokerError`."""
+    return await cluster.patiently("asking for a topic's id", lambda: _ask(cluster.nodes, topic))
+
+
+async def _ask(nodes: Nodes, topic: str) -> str:
     try:
         answer = await nodes.ask(_Metadata(topic), f"asking for the id of topic {topic!r}")
     except NotImplementedError:  # aiokafka found no common version
