@@ -5,8 +5,17 @@ from __future__ import annotations
 from abc import abstractmethod
 
 from streamfw.contract import Contract
+from streamfw.message import Placed, Unique
 
-__all__ = ["UniqueMessages"]
+__all__ = ["UniqueMessages", "placement"]
+
+
+def placement(unique: Unique, message_id: str, known: str, waits: bool, serves_all: bool, in_window: bool) -> Placed:
+    """Decide a request. `known`: the id of the key's last message. `waits`: it waits for some group. `serves_all`: it
+    waits for each group, and not for a retry, whose id an inbox may know."""
+    if unique.if_waiting == "replace" and waits:
+        return Placed("replaced", message_id)
+    return Placed("kept", known) if serves_all or in_window else Placed("new", message_id)
 
 
 class UniqueMessages(Contract):

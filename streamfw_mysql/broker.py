@@ -70,6 +70,7 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         attempts="durable",
         dead_letter=True,
         ordered_by=frozenset({"key"}),
+        limits=frozenset({"group", "key"}),
         priorities=True,
         transactions=True,
         publishing_transactions=True,
@@ -118,7 +119,12 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
             return msgspec.structs.replace(self._by_leases, retry=subscription.ordered_by is None)
         delay = 1.3 * self._settings.poll + LONGEST_CLAIM
         return msgspec.structs.replace(
-            self._by_leases, settlement="grouped", delay=delay, attempts="process", ordered_by=frozenset()
+            self._by_leases,
+            settlement="grouped",
+            delay=delay,
+            attempts="process",
+            ordered_by=frozenset(),
+            limits=frozenset({"group"}),
         )
 
     def mistakes(self, subscription: Subscription) -> Iterable[str]:

@@ -9,7 +9,9 @@ from streamfw.errors import BrokerRefused
 from streamfw.sql.connection import SqlConnection
 from streamfw.sql.inserts import Inserts
 from streamfw.sql.layout import Layout
+from streamfw.sql.permits import Limited, has_permits
 from streamfw.sql.rows import SqlRows
+from streamfw.sql.schema import statements
 from streamfw.store.sql import SqlStore
 from streamfw.tables.decoding import RowBodies
 from streamfw.tables.options import QueueTable
@@ -23,6 +25,10 @@ from .schema import migrated, missing_steps
 from .settings import Settings
 
 __all__ = ["MySqlConnection"]
+
+
+class _LimitedLockSource(Limited, LockSource):
+    """The row lock form with permits."""
 
 
 class MySqlConnection(SqlStore, SqlConnection):
@@ -40,10 +46,16 @@ class MySqlConnection(SqlStore, SqlConnection):
         packet = await self.database.begin()
         await self.database.check_cluster()
         self.standard = PacketQueues(self.database.dialect, self._settings.max_body, self.wake, packet, self._inserts)
-        if self._settings.auto_migrate:
+        if not (steps := await missing_steps(self.database)):
+            return
+        try:
+            if not self._settings.auto_migrate:
+                raise BrokerRefused(f"MySQL: {self._settings.address} lacks our tables: run `streamfw mysql migrate`")
             await migrated(self.database)
-        elif await missing_steps(self.database):
-            raise BrokerRefused(f"MySQL: {self._settings.address} lacks our tables: run `streamfw mysql migrate`")
+        except BrokerRefused as error:
+            if steps == statements(self.database.dialect):
+                raise
+            self.database.log.warning("%s. Only unique messages and limits over all processes need them", error)
 
     async def layout_of(self, table: QueueTable) -> Layout:
         """See `SqlConnection.layout_of`."""
@@ -56,7 +68,8 @@ class MySqlConnection(SqlStore, SqlConnection):
             refuse(table, decoder.mistakes(rows.layout.columns))
         if not locks_rows(subscription, settings.form):
             return super().new_source(subscription, rows, lease)
-        return LockSource(self, self.database, self.standard, subscription, rows, lease, settings)
+        kind = _LimitedLockSource if has_permits(subscription) else LockSource
+        return kind(self, self.database, self.standard, subscription, rows, lease, settings)
 
     def supplies(self, kind: type, pool: bool = False) -> bool:
         """See `SqlStore.supplies`."""

@@ -33,7 +33,7 @@ async def missing_steps(database: MySqlDatabase) -> Sequence[str]:
         if "streamfw_format" not in engines or not await session.rows("select 1 from streamfw_format"):
             return steps
         await check_format(session)
-        return ()
+        return statements(database.dialect, engines)
 
     return await database.read(work)
 

@@ -55,6 +55,7 @@ class SqliteBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         attempts="durable",
         dead_letter=True,
         ordered_by=frozenset({"key"}),
+        limits=frozenset({"group", "key"}),
         priorities=True,
         transactions=True,
         publishing_transactions=True,

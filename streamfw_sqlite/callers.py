@@ -16,10 +16,10 @@ from streamfw.outcome import Outcome
 from streamfw.sql.connection import SqlConnection, check_format
 from streamfw.sql.database import Session, Work
 from streamfw.sql.queues import Queues
-from streamfw.sql.schema import statements
 from streamfw.store.caller_unit import CallerUnit, Committed
 from streamfw.store.transactions import Transactions
 
+from .connection import migrate
 from .session import is_file, perform
 from .transaction import HandlerConnection
 
@@ -81,9 +81,8 @@ class CallerTransaction(CallerUnit):
             except sqlite3.OperationalError as error:
                 if not str(error).startswith("no such table"):
                     raise
-                for sql in statements(self._queues.dialect):
-                    await session.run(sql)
-            await check_format(session)
+                await migrate(session)
+            await (migrate if any(one.unique for one in messages) else check_format)(session)
             return await self._queues.store(session, messages)
 
         return await self._run(work)

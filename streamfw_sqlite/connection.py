@@ -21,12 +21,27 @@ from streamfw.tables.source import RowSource
 
 from .database import SqliteDatabase
 from .own_tables import read_layout
+from .session import SqliteDialect
 from .settings import Settings
 from .transaction import HandlerConnection
 
-__all__ = ["POLL", "SqliteConnection"]
+__all__ = ["POLL", "SqliteConnection", "migrate"]
 
 POLL: Final = 1.0  # seconds between two looks for expired leases; commits and due times wake a subscriber earlier
+
+
+async def _missing_steps(session: Session) -> list[str]:
+    tables = [row[0] for row in await session.rows("select name from sqlite_master where name glob 'streamfw_*'")]
+    if "streamfw_format" not in tables:
+        return statements(SqliteDialect())
+    await check_format(session)
+    return statements(SqliteDialect(), tables)
+
+
+async def migrate(session: Session) -> None:
+    """Create the tables that the file lacks. Raises `BrokerRefused` if it has some that cannot be used."""
+    for sql in await _missing_steps(session):
+        await session.run(sql)
 
 
 class SqliteConnection(SqlStore, SqlConnection):
@@ -41,17 +56,8 @@ class SqliteConnection(SqlStore, SqlConnection):
 
     async def begin(self) -> None:
         """See `Connection.begin`. Creates the file and its tables."""
-
-        async def has_tables(session: Session) -> bool:
-            return bool(await session.rows("select 1 from sqlite_master where name = 'streamfw_format'"))
-
-        async def create(session: Session) -> None:
-            for sql in () if await has_tables(session) else statements(self.database.dialect):
-                await session.run(sql)
-
-        if not await self.database.read(has_tables):
-            await self.database.write(create)
-        await self.database.read(check_format)
+        if await self.database.read(_missing_steps):
+            await self.database.write(migrate)
 
     async def layout_of(self, table: QueueTable) -> Layout:
         """See `SqlConnection.layout_of`."""

@@ -43,6 +43,7 @@ from streamfw.message import (
     original_headers,
 )
 from streamfw.outcome import DeadLetter
+from streamfw.unique import placement
 
 from .rates import MemoryRates
 
@@ -402,14 +403,13 @@ class Store:
         seqs, identity, until = self.unique.get(key, (set(), "", 0.0))
         queues = list(self.topics.get(message.name, {}).values()) if seqs else []
         waiting = [(queue, one) for queue in queues for one in queue.waiting_messages() if one.seq in seqs]
-        # A retry cannot stand for a new request, because an inbox may know its id.
         served = {queue for queue, one in waiting if not one.attempt and not replaces}
-        replaced = replaces and (bool(waiting) if dry else self.remove(message.name, seqs))
-        if not replaced and (until > now or (served and len(served) == len(queues))):
-            return Placed("kept", identity)
-        placed = Placed("replaced" if replaced else "new", message.message_id)
-        if dry:
+        serves_all = bool(served) and len(served) == len(queues)
+        placed = placement(unique, message.message_id, identity, bool(waiting), serves_all, until > now)
+        if dry or placed.how == "kept":
             return placed
+        if replaces:
+            self.remove(message.name, seqs)
         self.add(message, size, stamp)
         for queue in served:
             if queue.remove({self._seq}):

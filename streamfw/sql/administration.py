@@ -13,8 +13,9 @@ from streamfw.message import ORIGIN, ORIGIN_GROUP, Headers, Message, original_he
 from streamfw.tables.letters import copied_row
 
 from .database import SECOND, Database, Record, Session, chunks, slots
+from .layout import delete_messages
 from .own_administration import restore
-from .queues import Queues, delete_messages
+from .queues import Queues
 
 __all__ = ["SqlDeadLetters", "read_status", "read_waiting"]
 

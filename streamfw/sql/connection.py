@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import abstractmethod
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -28,13 +28,14 @@ from streamfw.errors import (
 )
 from streamfw.inbox.marks import Marks, MarkStore
 from streamfw.limit import Rates, RateStore
-from streamfw.message import Message, Outgoing
+from streamfw.message import Message, Outgoing, Unique
 from streamfw.outbox.relay_registry import RelayRegistry, RelayStore
 from streamfw.outbox.tracked_messages import TrackedMessages, TrackedStore
 from streamfw.store.transactions import Transactions
 from streamfw.tables.letters import TableLetters
 from streamfw.tables.options import QueueTable
 from streamfw.tables.source import RowSource
+from streamfw.unique import UniqueMessages
 
 from .administration import SqlDeadLetters, read_status, read_waiting
 from .database import Database, Session
@@ -43,19 +44,22 @@ from .marks import SqlMarks
 from .outbox import SqlRelays, SqlTracked
 from .own_administration import DeadRows, read_rows, read_tables
 from .own_rows import OwnRows
-from .queues import Queues
+from .permits import KeyedRows, LimitedLeaseSource, has_permits
+from .queues import Queues, text_mistake
 from .rates import SqlRates
 from .retries import end_pauses, read_retries
 from .rows import SqlRows
 from .schedules import SqlSchedules
 from .schema import FORMAT
 from .standard_rows import StandardRows
+from .unique import UniqueKeys, sweep
 from .units import LeaseSource, SqlUnit
 
 __all__ = ["SqlConnection", "check_format", "name_mistakes"]
 
 _STANDARD: Final = " (standard table)"  # after a group that has moved to a table of the service
 _NOTE_READERS: Final = 60.0  # seconds
+_HELD: Final = "an open transaction has held this unique key for command_timeout: end it, or publish in it with using="
 
 
 async def check_format(session: Session) -> int:
@@ -76,7 +80,16 @@ def name_mistakes(queues: Queues, subscription: Subscription) -> Iterator[str]:
 
 
 class SqlConnection(
-    SqlSchedules, Administration, Retrying, Transactions, MarkStore, TrackedStore, RelayStore, RateStore, Connection
+    SqlSchedules,
+    Administration,
+    Retrying,
+    Transactions,
+    MarkStore,
+    TrackedStore,
+    RelayStore,
+    RateStore,
+    UniqueMessages,
+    Connection,
 ):
     """A back end adds `begin`, which creates the tables, and `layout_of`. `lease` and `poll` are seconds."""
 
@@ -102,7 +115,8 @@ class SqlConnection(
 
     def new_source(self, subscription: Subscription, rows: SqlRows, lease: float) -> RowSource:
         """Return a source in the subscription's form."""
-        return LeaseSource(self, self.database, self.standard, subscription, rows, lease, self._poll)
+        kind = LimitedLeaseSource if has_permits(subscription) else LeaseSource
+        return kind(self, self.database, self.standard, subscription, rows, lease, self._poll)
 
     async def expect(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
         """See `Connection.expect`."""
@@ -124,7 +138,11 @@ class SqlConnection(
         else:
             consumer = await self.database.write(lambda session: self._register(session, subscription))
             layout = standard_layout(self.database.dialect, consumer)
-            rows = StandardRows(self.database, self.standard, layout, subscription, lease)
+            keyed = subscription.permits is not None and subscription.permits.by_key and not subscription.ordered_by
+            rows = (KeyedRows if keyed else StandardRows)(self.database, self.standard, layout, subscription, lease)
+        if self._noting is None:
+            with suppress(BrokerError):  # for programs that never run for a minute
+                await sweep(self.database, pages=20)
         self.check_open()
         source = self.new_source(subscription, rows, lease)
         self.sources.append(source)
@@ -147,6 +165,7 @@ class SqlConnection(
                     await self._keep_registered(source)
                 consumers = sorted([rows.consumer for rows in self._readers.values()])
                 await self.database.write(partial(self.standard.note_readers, consumers=consumers))
+                await sweep(self.database)
 
     async def _keep_registered(self, source: RowSource) -> None:
         """Register a group again that was removed while it runs. Otherwise it would get nothing, for ever."""
@@ -179,11 +198,19 @@ class SqlConnection(
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `Connection.publish`. An accepted message is committed. Concurrent calls share a transaction."""
         self.check_open()
+        for one in messages if self.database.dialect.lock else ():
+            if one.unique is not None:  # an open transaction may have its key, and others must not wait for that
+                return [(await self._stored([each], each.unique))[0] for each in messages]
         return await self._publish(messages)
 
-    async def _stored(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
+    async def _stored(self, messages: Sequence[Outgoing], alone: Unique | None = None) -> Sequence[PublishError | None]:
+        async def probed(session: Session, key: str) -> Sequence[PublishError | None]:
+            await UniqueKeys(session, self.database.dialect, messages[0].name).probe(key)
+            return await self.standard.store(session, messages)
+
         try:
-            answers = await self.database.write(lambda session: self.standard.store(session, messages))
+            work = partial(self.standard.store, messages=messages) if alone is None else partial(probed, key=alone.key)
+            answers = await self.database.write(work)
         except BrokerClosed:
             raise
         except BrokerError as error:
@@ -191,9 +218,29 @@ class SqlConnection(
             if failure == "refused" and (half := len(messages) // 2):
                 return [*await self._stored(messages[:half]), *await self._stored(messages[half:])]
             kind = OutcomeUnknown if failure == "cut" else Rejected if failure == "refused" else Unavailable
-            return [kind(str(error), name=one.name, message_id=one.message_id) for one in messages]
+            why = f"{_HELD}: {error}" if alone is not None and failure == "locked" else str(error)
+            return [kind(why, name=one.name, message_id=one.message_id) for one in messages]
         self.wake([message.name for message in messages])
         return answers
+
+    async def cancel(self, name: str, *, message_id: str | None = None, unique_key: str | None = None) -> bool:
+        """See `UniqueMessages.cancel`."""
+        return await self._change(name, message_id, lambda keys: keys.cancel(message_id, unique_key))
+
+    async def reschedule(
+        self, name: str, delay: float, *, message_id: str | None = None, unique_key: str | None = None
+    ) -> bool:
+        """See `UniqueMessages.reschedule`."""
+        return await self._change(name, message_id, lambda keys: keys.reschedule(message_id, unique_key, delay))
+
+    async def _change(self, name: str, message_id: str | None, change: Callable[[UniqueKeys], Awaitable[bool]]) -> bool:
+        async def work(session: Session) -> bool:
+            return await change(UniqueKeys(session, self.database.dialect, name))
+
+        self.check_open()
+        if changed := not text_mistake(name + (message_id or "")) and await self.database.join(work):
+            self.wake([name])
+        return changed
 
     # ------------------------------------------------------------------ store
 

@@ -12,10 +12,10 @@ from streamfw.brokerkit.leases.rows import RowId
 from streamfw.brokerkit.option_errors import near
 from streamfw.tables.options import QueueTable
 
-from .database import Dialect, slots
+from .database import Dialect, Session, chunks, slots
 from .schema import MESSAGES
 
-__all__ = ["Column", "Layout", "missing_columns", "standard_layout"]
+__all__ = ["Column", "Layout", "delete_messages", "missing_columns", "standard_layout"]
 
 _JSON = msgspec.json.Encoder(decimal_format="number")
 
@@ -153,6 +153,13 @@ def standard_layout(dialect: Dialect, consumer: int) -> Layout:
     layout.order = f"due, {layout.order}"  # that of the index; see `Dialect.null_range`
     layout.use_indexes("primary", "streamfw_message_next", "created")
     return layout
+
+
+async def delete_messages(session: Session, dialect: Dialect, ids: Sequence[int]) -> None:
+    """Delete rows of the standard table."""
+    sql, ending = dialect.delete("streamfw_message"), dialect.by_ranges("created")
+    for some in chunks(ids):
+        await session.run(f"{sql} where id in ({slots(some)}){ending}", some)
 
 
 def missing_columns(table: QueueTable, columns: Sequence[str]) -> Iterator[str]:

@@ -13,7 +13,8 @@ from streamfw.outbox.relay_registry import KnownRelay, RelayRegistry
 from streamfw.outbox.tracked_messages import TRACKED, StoreTransaction, TrackedMessages
 
 from .database import SECOND, Database, Session, chunks, slots
-from .queues import Queues, delete_messages, text_mistake
+from .layout import delete_messages
+from .queues import Queues, text_mistake
 from .schema import as_key
 from .units import SqlUnit
 

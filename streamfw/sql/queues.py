@@ -13,8 +13,9 @@ from streamfw.message import Outgoing
 
 from .database import SECOND, Dialect, Session, chunks, slots
 from .inserts import Inserts
+from .unique import UniqueKeys
 
-__all__ = ["Queues", "copies_of", "delete_messages", "text_mistake"]
+__all__ = ["Queues", "copies_of", "text_mistake"]
 
 _INSERT: Final = (
     "insert into streamfw_message (consumer, due, priority, created, copies, message_id, message_key, headers, body) "
@@ -76,6 +77,8 @@ class Queues:
         for some in chunks([row[0] for row in rows]):
             for consumer in consumers[1:]:
                 await session.run(_COPY_KEPT.format(slots(some)), [consumer, *some])
+        if rows and consumers[1:]:
+            await UniqueKeys(session, self.dialect, name).note_copies(consumers[1:])
 
     async def withdraw(self, session: Session, name: str, group: str) -> int:
         """See `Administration.withdraw`."""
@@ -122,7 +125,7 @@ class Queues:
         """Insert a row for each message and group."""
         answers: list[PublishError | None] = []
         known: dict[str, Mapping[str, int]] = {}
-        rows = []
+        rows: list[Sequence[object]] = []
         now = await session.now()
         for one in messages:
             if (error := self.refusal(one)) is None:
@@ -131,7 +134,13 @@ class Queues:
                     due = now + int(one.delay * SECOND) + 1 if one.delay else None
                     content = one.message_id, one.key, self.dialect.stored_headers(one), one.body
                     copies = copies_of(groups)
-                    rows += [(consumer, due, one.priority, now, copies, *content) for consumer in groups.values()]
+                    new = [(consumer, due, one.priority, now, copies, *content) for consumer in groups.values()]
+                    if one.unique is None:
+                        rows += new
+                    else:
+                        await session.many(_INSERT, rows)
+                        rows, keys = [], UniqueKeys(session, self.dialect, one.name)
+                        await keys.request(one, one.unique, now, partial(session.many, _INSERT, new))
                 else:
                     error = Unroutable("nobody has subscribed to it", name=one.name, message_id=one.message_id)
             answers.append(error)
@@ -155,13 +164,6 @@ class Queues:
 def copies_of(groups: Mapping[str, int]) -> int | None:
     """Return a value for the column `copies`. It is negative, so that it is no id."""
     return -new_token() if len(groups) > 1 else None
-
-
-async def delete_messages(session: Session, dialect: Dialect, ids: Sequence[int]) -> None:
-    """Delete rows of the standard table."""
-    sql, ending = dialect.delete("streamfw_message"), dialect.by_ranges("created")
-    for some in chunks(ids):
-        await session.run(f"{sql} where id in ({slots(some)}){ending}", some)
 
 
 def text_mistake(text: str) -> str:

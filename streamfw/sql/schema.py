@@ -8,6 +8,7 @@ table that is only read by its primary key).
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Collection
 from typing import Final
 
 from streamfw.tables.options import QueueTable
@@ -55,7 +56,13 @@ _TABLES: Final = {
   since bigint not null, alive_until bigint not null) {keyed}""",
     "rate": """(name {key} not null, member_id {key} not null, uses {blob} not null, expires bigint not null,
   primary key (name, member_id)) {keyed}""",
+    # `listed` has the rows of the key's messages. `expires` ends its window.
+    "unique": """(id {key} not null primary key, message_id {text} not null, listed {blob} not null,
+  expires bigint not null) {keyed}""",
+    "member": """(grp {key} not null, token bigint not null, permits bigint not null, since bigint not null,
+  expires bigint not null, primary key (grp, token)) {keyed}""",
 }
+_ADDED: Final = ("unique", "member")
 _INDEXES: Final = (
     "message_next on streamfw_message (consumer, due, priority, id)",
     "mark_expires on streamfw_mark (expires, made)",
@@ -64,13 +71,24 @@ _INDEXES: Final = (
 )
 
 
-def statements(dialect: Dialect) -> list[str]:
-    """Return the statements that create the tables. The last one stores their format."""
+def statements(dialect: Dialect, existing: Collection[str] = ()) -> list[str]:
+    """Return the statements that create the tables. The last one stores their format.
+
+    `existing`: the tables of a database that has its format. It then gets only those that later releases have added.
+    Earlier releases ignore them, so the format stays.
+    """
     tables = _TABLES | ({"turn": "(id int primary key) {table}"} if dialect.lock else {})
+    creations = [
+        f"create table if not exists streamfw_{name} {sql.format(**dialect.types)}"
+        for name, sql in tables.items()
+        if not existing or (name in _ADDED and f"streamfw_{name}" not in existing)
+    ]
+    if existing:
+        return creations
     held = "message_held on streamfw_message (consumer, leased_until)"
     held += " where leased_until is not null and message_key is not null" * dialect.partial_indexes
     return [
-        *(f"create table if not exists streamfw_{name} {sql.format(**dialect.types)}" for name, sql in tables.items()),
+        *creations,
         *(f"create index streamfw_{index}" for index in (*_INDEXES, held)),
         f"insert into streamfw_format values (1, {FORMAT}, {FORMAT})",
     ]

@@ -12,6 +12,7 @@ from streamfw.testing import TestApp
 from streamfw.testing.synthetic import PositionalBroker
 from streamfw_postgres import PostgresBroker, migrate
 from streamfw_postgres.rates.store import PostgresRates
+from streamfw_sqlite import SqliteBroker
 from tests.helpers import eventually, pumps_of
 
 
@@ -20,9 +21,11 @@ def on_postgres(database):
     return PostgresBroker(database.dsn, auto_migrate=True, poll=0.05)
 
 
-@pytest.fixture(params=["memory", "postgres"])
-def broker(request, on_postgres):
-    return MemoryBroker() if request.param == "memory" else on_postgres
+@pytest.fixture(params=["memory", "postgres", "sqlite"])
+def broker(request, tmp_path):
+    if request.param == "sqlite":
+        return SqliteBroker(f"sqlite:///{tmp_path}/queues.db", lease=6)
+    return MemoryBroker() if request.param == "memory" else request.getfixturevalue("on_postgres")
 
 
 def counting(seen, limit, **options):

@@ -11,7 +11,9 @@ from streamfw.errors import Duplicate, Unavailable
 from streamfw.inbox import Inbox
 from streamfw.memory.broker import MemoryBroker
 from streamfw.outcome import ACK
+from streamfw_mysql import MySqlBroker
 from streamfw_postgres import PostgresBroker, Queue
+from streamfw_sqlite import SqliteBroker
 from tests.helpers import eventually
 
 pytestmark = pytest.mark.usefixtures("migrated")
@@ -29,9 +31,16 @@ async def sql(database):
     await connection.close()
 
 
-@pytest.fixture(params=["memory", "postgres"])
-def broker(request, on_postgres):
-    return MemoryBroker() if request.param == "memory" else on_postgres
+@pytest.fixture(params=["memory", "postgres", "sqlite", "mysql"])
+def broker(request, tmp_path):
+    match request.param:
+        case "memory":
+            return MemoryBroker()
+        case "sqlite":
+            return SqliteBroker(f"sqlite:///{tmp_path}/queues.db")
+        case "mysql":
+            return MySqlBroker(request.getfixturevalue("mysql").url, poll=0.05)
+    return request.getfixturevalue("on_postgres")
 
 
 async def waiting(app, group=""):

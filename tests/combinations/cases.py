@@ -107,7 +107,7 @@ REFUSED = [  # by build(), with these words
     (when(commit="shared", source="kafka", transaction="own"), "needs a transaction in Postgres"),
     (when(source="kafka", limit="running rate"), "cannot keep it over all processes"),
     (when(source="redis", transaction="own"), "the broker has no transactions"),
-    (when(source="redis sqlite mysql", limit="not none"), "cannot keep it over all processes"),
+    (when(source="redis", limit="not none"), "cannot keep it over all processes"),
     (when(source="rowlock advisory", limit="key"), "cannot keep it over all processes"),
     (when(source="advisory", order="key", limit="running rate"), "cannot keep it over all processes"),
     (when(source="advisory", order="key", queue="fair"), "needs form='lease'"),

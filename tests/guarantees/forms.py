@@ -145,11 +145,11 @@ REFUSED = {
     "order by partition": [(r"(memory|sqlite|mysql|redis|shared|postgres_(?!wal)).*", "partition")],
     "groups": [(r".*_own.*", "group")],
     "limit": [
-        (r"(sqlite|mysql|redis|kafka|shared|postgres_own).*", "cannot keep it over all processes"),
+        (r"(redis|kafka|shared|\w+_own).*", "cannot keep it over all processes"),
         (r"postgres_advisory-key|rabbit_(quorum|classic)-none", "cannot keep it over all processes"),
     ],
     "limit by key": [
-        (r"(sqlite|mysql|redis|shared|postgres_(own|rowlock|advisory)).*", "cannot keep it over all processes"),
+        (r"(redis|shared|\w+_(own|rowlock|advisory)).*", "cannot keep it over all processes"),
         (r"rabbit_(quorum|classic)-none", "cannot keep it over all processes"),
     ],
     "transactions": [(r"(memory|redis|rabbit|shared|postgres_wal|kafka_retry).*", "transaction")],

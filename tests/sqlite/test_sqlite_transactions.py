@@ -12,7 +12,7 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
-from streamfw import App, Backoff, Limit, Message, SharedCommit
+from streamfw import App, Backoff, Message, SharedCommit
 from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused, StreamError, Unsupported
 from streamfw.integrations.sync import SyncApp
@@ -228,14 +228,6 @@ async def test_an_orm_on_another_file_ends_the_start(app, tmp_path):
         async with app.running():
             pass
     engine.dispose()
-
-
-def test_a_limit_over_all_processes_is_refused(app):
-    @app.subscriber("orders", limit=Limit(3))
-    async def sell(number: int): ...
-
-    with pytest.raises(ExceptionGroup, match="cannot keep it over all processes"):
-        app.build()
 
 
 def test_blocking_callers_publish_with_their_commit(file, app, alias):
