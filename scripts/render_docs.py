@@ -22,14 +22,16 @@ from typing import Any
 import msgspec
 import typer
 
-from streamfw import Shared
+from streamfw import App, Limit, Message, Shared, every, subscriber
 from streamfw.administration import Administration
 from streamfw.broker import Broker, Order, Subscription
+from streamfw.cli.calls import REFUSED, providers
 from streamfw.cli.commands import make_program
 from streamfw.config.settings import Settings, SubscriberSettings
 from streamfw.inbox.marks import MarkStore
 from streamfw.limit import RateStore
 from streamfw.memory.broker import MemoryBroker
+from streamfw.observe.differences import DIFFERENCES, USUAL
 from streamfw.observe.promises import EXCEPTIONS, PROMISES, Exemption, Facts, exceptions
 from streamfw.outbox.relay_registry import RelayStore
 from streamfw.outbox.tracked_messages import TrackedStore
@@ -37,8 +39,7 @@ from streamfw.scheduling.store import ScheduleStore
 from streamfw.shared.contracts import JournalStore, Logs
 from streamfw.sqs.contracts import SqsStore
 from streamfw.store.sql import SqlStore
-from streamfw.store.transactions import CallerTransactions, Transactions
-from streamfw.unique import UniqueMessages
+from streamfw.store.transactions import Transactions
 from streamfw_kafka import KafkaBroker, Topic
 from streamfw_kafka.settings import Settings as KafkaSettings
 from streamfw_mysql import MySqlBroker
@@ -165,20 +166,27 @@ Where a message that kills its process comes for ever, it makes no other message
 ## Exceptions
 
 {exceptions}
-Two servers also limit how long pauses and counts last:
-
-- A RabbitMQ quorum queue counts each restart as a delivery. With an order, a key that waits through more than
-  `delivery_limit=` restarts (20) becomes [dead letters](rabbitmq.md#restarts-and-crashes), with the messages behind it.
-- Kafka has [room](kafka.md#stored-attempts) for some hundred scattered retries per partition. After a restart, the
-  others come at once, as attempt 1.
-
 ## Features
 
-This table shows each feature on each broker, for a plain name and the default options. A source object or an option
-can change a cell, and the page of the broker says how. A missing feature is refused at build, or at the call that asks
-for it.
+Each cell says who provides a feature, for a plain name and the default options:
 
-{features}"""
+- **broker**: the broker itself.
+- **store**: the app's [store](store.md). Without one, the feature is refused.
+- **store, or broker**: the store if the app has one on another broker, and otherwise the broker.
+- **no**: it is refused at build, or at the call that asks for it.
+
+A source object or an option can change a cell, and the page of the broker says how.
+
+{provided}
+The rest is the same with a store and without:
+
+{features}
+## Other differences
+
+These hold for plain names and the default options. `streamfw check --broker URL` lists those that a move would change,
+with the promises and features above.
+
+{differences}"""
 _POSTGRES, _MYSQL, _SQLITE = "postgres://example/shop", "mysql://user@example/shop", "sqlite:///shop.db"
 _KAFKA, _RABBIT, _REDIS = "kafka://example", "amqp://example", "redis://example"
 _ROLES: dict[str, Any] = {role: role for role in ("id", "attempts", "due", "key", "headers", "payload")}
@@ -205,10 +213,10 @@ FORMS: dict[str, tuple[Broker, object]] = {
     "Redis": (RedisBroker(_REDIS), None),
     "Redis, `Channel`": (RedisBroker(_REDIS), Channel("orders")),
 }
+KINDS = {"memory": "memory", "sqlite": "SQLite", "postgres": "Postgres", "mysql": "MySQL", "kafka": "Kafka"}
+KINDS |= {"amqp": "RabbitMQ", "redis": "Redis", USUAL: "the others"}
 CONTRACTS = {
-    "unique messages": UniqueMessages,
     "`status`, `peek`, `dlq`, `forget`": Administration,
-    "publishing in your transaction (`using=`)": CallerTransactions,
     "store for `transactional=NAME`": Transactions,
     "store for ORM sessions and shared commits": SqlStore,
     "store for an inbox": MarkStore,
@@ -238,14 +246,46 @@ def brokers() -> Iterator[Broker]:
             raise SystemExit(f"render_docs.py knows no example of a {scheme}:// URL")
 
 
+DECLARED = {
+    "`transactional=True`": subscriber("orders", transactional=True),
+    "`@every`, `@cron`": every(hours=1),
+    "`Limit` over all processes": subscriber("orders", limit=Limit(1)),
+    "the same with `ordered_by=`": subscriber("orders", limit=Limit(1), ordered_by="key"),
+    "`Limit` per key": subscriber("orders", limit=Limit(1, by="key")),
+}
+
+
+def providers_on(url: str, store: str | None) -> dict[str, str]:
+    """Who provides each feature, as the build of an app decides it."""
+    brokers, found = {"default": url} | ({store: "postgres://store/shop"} if store else {}), {}
+    for name, declare in DECLARED.items():
+
+        async def handle(message: Message) -> None: ...
+
+        try:
+            one = App(declare(handle), name="shop", brokers=brokers, store=store).build().subscribers[0]
+            found[name] = "store" if one.from_store else "broker"
+        except ExceptionGroup:
+            found[name] = REFUSED
+    built = App(brokers=brokers, store=store).build()
+    calls = providers(built.brokers["default"], built.publish_paths["default"].waiting is not None)
+    return found | {f"`{name.replace(', ', '`, `')}`": who for name, who in calls.items()}
+
+
+def provided(broker: Broker) -> dict[str, str | bool]:
+    """The column of one broker in the table of providers."""
+    alone, stored = providers_on(broker.url, None), providers_on(broker.url, "db")
+    cells: dict[str, str | bool] = {
+        name: who if alone[name] in (who, REFUSED) else "store, or broker" for name, who in stored.items()
+    }
+    if cells["`priority=`"] == REFUSED and (option := broker.capabilities.priorities_option):
+        cells["`priority=`"] = f"broker, with `{option}`"
+    return cells
+
+
 def features(broker: Broker) -> dict[str, str | bool]:
     """The column of one broker."""
     can = broker.capabilities_of(Subscription("orders"))
-    ordered = broker.capabilities_of(Subscription("orders", ordered_by="key"))
-
-    def limit(kind: str) -> str | bool:
-        return kind in can.limits or (kind in ordered.limits and "with `ordered_by=`")
-
     retries = f"in the broker{f' from {can.retry_after:g} s on' if can.retry_after else ''}"
     return {
         "messages before the first group are kept": can.kept,
@@ -253,14 +293,6 @@ def features(broker: Broker) -> dict[str, str | bool]:
         "a crash counts as an attempt": can.attempts == "durable" and not isinstance(broker, MemoryBroker),
         "dead letters": "in one step" if can.dead_letter else "copy, then settle",
         "order over all processes": ", ".join(sorted(can.ordered_by)) or False,
-        "`Limit` over all processes": limit("group"),
-        "`Limit` per key": limit("key"),
-        "`delay=`": can.delay is not None,
-        "`priority=`": can.priorities or (can.priorities_option is not None and f"with `{can.priorities_option}`"),
-        "requests and replies": can.replies,
-        "`transactional=True`": can.transactions,
-        "`App.seek`": can.seek,
-        "tombstones": can.tombstones,
         **{name: broker.offers(contract) for name, contract in CONTRACTS.items()},
     }
 
@@ -284,17 +316,32 @@ def places_of(exception: Exemption) -> Iterator[str]:
             yield f"{name} ({'without' if applies[None] else 'with'} an order)"
 
 
-def brokers_page() -> str:
-    columns = {f"`{broker.url.partition(':')[0]}://`": features(broker) for broker in brokers()}
+def by_broker(column_of: Callable[[Broker], dict[str, str | bool]]) -> str:
+    """A table with a column for each broker."""
+    columns = {f"`{broker.url.partition(':')[0]}://`": column_of(broker) for broker in brokers()}
     rows = []
     for name in next(iter(columns.values())):
         cells = [column[name] for column in columns.values()]
         rows.append([name, *("yes" if cell is True else cell or "no" for cell in cells)])
+    return markdown_table(["feature", *columns], rows)
+
+
+def differences() -> Iterator[list[str]]:
+    """The rows of the other differences."""
+    for subject, places in DIFFERENCES.items():
+        for number, words in enumerate(dict.fromkeys(places.values())):
+            where = [re.sub(r"^\w+", lambda kind: KINDS[kind[0]], one) for one in places if places[one] == words]
+            yield ["" if number else subject, "; ".join(where), words]
+
+
+def brokers_page() -> str:
     exempt = [[", ".join(one.promises), one.where or "; ".join(places_of(one)), one.reason] for one in EXCEPTIONS]
     return BROKERS.format(
         promises=markdown_table(["promise", "meaning"], [list(promise) for promise in PROMISES.items()]),
         exceptions=markdown_table(["promises", "where", "instead"], [row for row in exempt if row[1]]),
-        features=markdown_table(["feature", *columns], rows),
+        provided=by_broker(provided),
+        features=by_broker(features),
+        differences=markdown_table(["subject", "where", "behaviour"], list(differences())),
     )
 
 

@@ -3,8 +3,6 @@ broker."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import typer
 
 from streamfw.app import App
@@ -12,16 +10,10 @@ from streamfw.broker import Broker
 from streamfw.build.built import Built, BuiltSubscriber, subscriptions_at
 from streamfw.config.brokers import make_broker, options_for
 from streamfw.errors import StreamError, redact
-from streamfw.inbox import Inbox
 from streamfw.limit import limits_of
-from streamfw.memory.broker import MemoryBroker
-from streamfw.observe.guarantees import guarantees
-from streamfw.orm.base import Orm
-from streamfw.outbox import Tracked
-from streamfw.tables.guarantees import table_guarantees
-from streamfw.tables.options import QueueTable
 
 from .app_loading import load_app
+from .guarantees import guarantees_of
 from .moving import show_moves
 from .output import (
     BrokerUrl,
@@ -45,7 +37,7 @@ __all__ = ["check"]
 def check(app: AppName, broker: BrokerUrl = None) -> None:
     """Build an app without running it, and show its subscribers and their guarantees, or all mistakes (exit code 1).
 
-    With --broker, build it on that broker. Shows what would change for each subscriber, and which ones could not move.
+    With --broker, build it on that broker. Shows everything that would differ, and which subscribers could not move.
     """
     loaded = load_app(app)
     here = _build(loaded)
@@ -54,7 +46,7 @@ def check(app: AppName, broker: BrokerUrl = None) -> None:
         loaded.use(broker)
         built = _build(loaded)
         if isinstance(here, Built):
-            show_moves(here, built, redact(broker), _broker_at(loaded, broker))
+            show_moves(here, built, redact(broker), _broker_at(loaded, broker), loaded.settings.store)
     if not isinstance(built, Built):
         show_errors(built, "the app cannot be built:")
         raise typer.Exit(1)
@@ -116,38 +108,10 @@ def _broker(name: str, broker: Broker) -> str:
 # -- guarantees
 
 
-def _own_guarantees(one: BuiltSubscriber) -> Iterator[tuple[str, str]]:
-    """Yield the guarantees that a subscriber has from a store, beside those of its broker."""
-    if isinstance(one.subscription.source, QueueTable):
-        yield from table_guarantees(one.subscription.source, one.subscription)
-    if isinstance(store := one.declaration.transactional, str):
-        yield "transactions", f"in {store!r}: the handler's writes are committed first, then its message is settled"
-    if (commit := one.declaration.commit) is not None:
-        yield (
-            "commits",
-            (
-                f"shared by up to {commit.count} messages or {commit.within:g} s: locks last longer, and if one "
-                "handler fails, the others run again without using an attempt"
-            ),
-        )
-    for orm in one.compiled.components:
-        if isinstance(orm, Orm):
-            yield "ORM", f"{orm.describe()}: its connection has the transaction, with marks and publishes"
-    for name in sorted(one.compiled.borrows):
-        yield f"pool of {name}", "it borrows the pool, outside of any transaction, and may fill it up to pool_size"
-    if one.capabilities.at_most_once and any(isinstance(layer, Tracked) for layer in one.using.middleware):
-        yield "delivery", "at least once for what is published with Tracked, until one process has handled it"
-    inboxes = [layer.guarantee(one.using) for layer in one.using.middleware if isinstance(layer, Inbox)]
-    if inboxes:
-        yield "inbox", "; ".join(filter(None, inboxes))
-
-
 def _show_guarantees(built: Built) -> None:
     groups: dict[tuple[str, tuple[tuple[str, str], ...]], list[BuiltSubscriber]] = {}
     for one in built.subscribers:
-        broker = built.brokers[one.broker]
-        of_broker = guarantees(one.capabilities, isinstance(broker, MemoryBroker), one.subscription, broker.url)
-        rows = dict([*of_broker, *_own_guarantees(one)])
+        rows = guarantees_of(one, built.brokers[one.broker], built.store)
         groups.setdefault((one.broker, tuple(rows.items())), []).append(one)
     for (name, lines), subscribers in groups.items():
         broker = built.brokers[name]

@@ -2,46 +2,70 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+
+import msgspec
 
 from streamfw.broker import Broker
 from streamfw.build.built import Built, BuiltSubscriber
 from streamfw.errors import BuildError
-from streamfw.memory.broker import MemoryBroker
-from streamfw.observe.guarantees import guarantees
+from streamfw.observe.differences import differences
+from streamfw.observe.promises import Facts
 
+from .calls import REFUSED, Uses, providers
+from .guarantees import guarantees_of, in_store
 from .output import console, handler_of, say, source_of, table
 
 __all__ = ["show_moves"]
 
 Changes = tuple[tuple[str, str, str], ...]
+_PROVIDED = {"broker": "by the broker", "store": "by the store", REFUSED: "refused at the call"}
 
 
-def show_moves(here: Built, there: Built | list[Exception], url: str, broker: Broker | None) -> None:
-    """Show which subscribers could run on `broker`. `url` contains no password.
+def show_moves(here: Built, there: Built | list[Exception], url: str, broker: Broker | None, store: str | None) -> None:
+    """Show which subscribers could run on `broker`, and all that would differ. `url` contains no password.
 
-    `there`: the app built on that broker, or the errors. `broker` is None if it could not be created.
+    `there`: the app built on that broker, or the errors. `broker` is None if it could not be created. `store`: the
+    app's setting.
     """
     errors = [] if isinstance(there, Built) else there
+    store = there.store if isinstance(there, Built) else store
     elsewhere = [error for error in errors if not isinstance(error, BuildError)]
+    subscribers = [one for one in here.subscribers if not one.internal]
+    uses = Uses(getattr(one.declaration.handler, "__module__", "") for one in subscribers)
+    now = providers(here.brokers["default"], here.store not in (None, "default")) if "default" in here.brokers else {}
+    then = now if broker is None else providers(broker, store not in (None, "default"))
     shown = table("handler", "source", "could move", "why", title=f"Moving to {url}")
-    for one in here.subscribers:
-        shown.add_row(handler_of(one), source_of(one), *_could_move(one, errors, bool(elsewhere)))
+    for one in subscribers:
+        used = uses.of(getattr(one.declaration.handler, "__name__", ""))
+        refused = {feature: place for feature, place in used.items() if then.get(feature) == REFUSED}
+        shown.add_row(handler_of(one), source_of(one), *_could_move(one, errors, bool(elsewhere), refused))
     console().print(shown)
-    if broker is not None:
-        _show_changes(here, broker, url)
+    if broker is None or "default" not in here.brokers:
+        return
+    _show_calls(now, then, providers(broker, True), uses, url)
+    _show_changes(here, there.subscribers if isinstance(there, Built) else (), broker, url, store)
+    if broker.address() != here.brokers["default"].address():
+        say("\nWaiting messages, retries and dead letters do not move with the URL.")
+        if store not in (None, "default"):
+            say("Delayed messages in the store do, if outbox_aliases has the former URL.")
 
 
-def _could_move(one: BuiltSubscriber, errors: Sequence[Exception], unknown: bool) -> tuple[str, str]:
+def _could_move(
+    one: BuiltSubscriber, errors: Sequence[Exception], unknown: bool, refused: Mapping[str, str]
+) -> tuple[str, str]:
     where = one.declaration.where
     against = [_reason(error, where) for error in errors if _stands_at(error, where)]
-    if one.broker != "default":
-        return "stays", f"is on broker {one.broker!r}, not the default"
+    calls = [f"{place} uses {feature}, which that broker refuses at the call" for feature, place in refused.items()]
+    if one.broker != "default" and not against:
+        return "stays", "; ".join([f"is on broker {one.broker!r}, not the default", *calls])
     if against:
         if not isinstance(one.declaration.source, str):
             against.append("a source object is one broker's own; a plain name moves")
-        return "no", "; ".join(against)
-    return ("unknown", "that broker cannot be made") if unknown else ("yes", "")
+        return "no", "; ".join([*against, *calls])
+    if unknown:
+        return "unknown", "the brokers or the store cannot be made"
+    return ("probably not", "; ".join(calls)) if calls else ("yes", "")
 
 
 def _stands_at(error: Exception, where: str) -> bool:
@@ -55,11 +79,42 @@ def _reason(error: Exception, where: str) -> str:
 # -- what would change
 
 
-def _show_changes(here: Built, there: Broker, url: str) -> None:
+def _show_calls(
+    now: Mapping[str, str], then: Mapping[str, str], with_store: Mapping[str, str], uses: Uses, url: str
+) -> None:
+    """Show the features of calls that would have another provider, or none."""
+    used = [feature for feature, who in now.items() if who != REFUSED or uses.places[feature]]
+    changed = [feature for feature in used if then[feature] != now[feature] or then[feature] == REFUSED]
+    if not changed:
+        return
+    say("Calls that the build cannot check: 'yes' holds only if the service makes none that is refused", "bold")
+    shown = table("", "now", f"on {url}", "seen in the source")
+    for feature in changed:
+        words = _PROVIDED[then[feature]]
+        if then[feature] == REFUSED != with_store[feature]:
+            words += "; the setting `store` supplies it"
+        shown.add_row(feature, _PROVIDED[now[feature]], words, ", ".join(uses.places[feature][:5]) or "not found")
+    console().print(shown)
+
+
+def _show_changes(here: Built, moved: Sequence[BuiltSubscriber], there: Broker, url: str, store: str | None) -> None:
     groups: dict[Changes, list[str]] = {}
+    built = {one.declaration.where: one for one in moved}
     for one in here.subscribers:
-        if one.broker == "default" and isinstance(one.declaration.source, str):
-            groups.setdefault(_changes(one, here.brokers["default"], there), []).append(handler_of(one))
+        after = built.get(one.declaration.where)
+        if one.broker != "default" or one.internal:
+            continue
+        if after is not None and after.broker != "default":
+            say(f"{handler_of(one)} would be kept in the store {after.broker!r}, and publish on {url}.")
+            continue
+        if after is not None:
+            then = _words(after, there, store)
+        elif isinstance(one.declaration.source, str):
+            then = _without_build(one, there, store)
+        else:
+            continue
+        now = _words(one, here.brokers["default"], here.store)
+        groups.setdefault(_changes(now, then), []).append(handler_of(one))
     for changes, handlers in groups.items():
         if not changes:
             say(f"\nNothing would change for {', '.join(handlers)}.")
@@ -71,21 +126,33 @@ def _show_changes(here: Built, there: Broker, url: str) -> None:
         console().print(shown)
 
 
-def _changes(one: BuiltSubscriber, here: Broker, there: Broker) -> Changes:
-    """Return the guarantees that differ, as they are here and as they would be there."""
-    after = there.capabilities_of(one.subscription)
-    now = dict(guarantees(one.capabilities, isinstance(here, MemoryBroker), one.subscription, here.url))
-    then = dict(guarantees(after, isinstance(there, MemoryBroker), one.subscription, there.url))
-    changed = {what: (words, then[what]) for what, words in now.items() if then.get(what, words) != words}
-    order, transactional = one.declaration.ordered_by, one.declaration.transactional
-    # A subscriber does not lose what it does not use.
-    if order is None or order in after.ordered_by:
-        changed.pop("order", None)
-    elif "order" in changed:
-        changed["order"] = (changed["order"][0], f"lost: messages of one {order} could overtake each other")
-    if not transactional:
-        changed.pop("transactions", None)
-    elif "transactions" in changed:
-        lost = "lost: a crash between the handler's commit and the end of its message would do the work twice"
-        changed["transactions"] = (changed["transactions"][0], lost)
-    return tuple((what, *words) for what, words in changed.items())
+def _words(one: BuiltSubscriber, broker: Broker, store: str | None) -> dict[str, str]:
+    """Return all that is known of a subscriber on a broker, without what it does not use."""
+    words = guarantees_of(one, broker, store) | differences(Facts(broker.url, one.subscription, one.capabilities))
+    order = one.declaration.ordered_by
+    if order is not None and order not in one.capabilities.ordered_by:
+        words["order"] = f"lost: messages of one {order} could overtake each other"
+    if not one.declaration.transactional:
+        del words["transactions"]
+    return words
+
+
+def _without_build(one: BuiltSubscriber, there: Broker, store: str | None) -> dict[str, str]:
+    """Like `_words`, for an app that cannot be built there."""
+    can = there.capabilities_of(one.subscription)
+    words = _words(msgspec.structs.replace(one, capabilities=can), there, store)
+    if one.declaration.transactional is True and store is not None and store != "default":
+        words["transactions"] = in_store(store)
+    elif one.declaration.transactional is True and not can.transactions:
+        words["transactions"] = (
+            "lost: a crash between the handler's commit and the end of its message would do the work twice"
+        )
+    return words
+
+
+def _changes(now: Mapping[str, str], then: Mapping[str, str]) -> Changes:
+    """Return the subjects that differ, with their words here and there."""
+    subjects = [what for what, words in then.items() if now.get(what) != words]
+    if not then["order"].startswith("lost"):  # it keeps the order that it asks for
+        subjects = [what for what in subjects if what != "order"]
+    return tuple((what, now.get(what, "-"), then[what]) for what in subjects)

@@ -1,7 +1,7 @@
 """The promises that every broker keeps, and the one list of exceptions.
 
-``tests/guarantees`` checks each promise on every form, and that the exceptions are real. ``streamfw check`` and
-``docs/brokers.md`` are rendered from this module.
+``tests/guarantees`` checks each promise on every form, and that the exceptions are real. Only the two that begin with
+"many" are left to the tests of their brokers. ``streamfw check`` and ``docs/brokers.md`` are rendered from this module.
 """
 
 from __future__ import annotations
@@ -20,6 +20,8 @@ PROMISES: Final = {
     "killer ends": "with attempts=, a message that kills its process becomes a dead letter, and no other does",
     "pause lasts": "the pause of a retry outlasts an orderly stop, and a move to another process",
     "count lasts": "the count of attempts outlasts an orderly stop, and a move to another process",
+    "many restarts": "a retry can wait through any number of restarts",
+    "many retries": "the pauses and counts of any number of waiting retries are stored",
     "last error": "a waiting retry keeps its last error, also over a restart",
     "waiting key": "a key that waits for a retry or a limit holds back no other key",
     "any backlog": "other keys pass a key that waits for a retry, however long its backlog is",
@@ -27,9 +29,11 @@ PROMISES: Final = {
     "free process": "a free process gets the messages that wait behind a slow handler",
     "groups": "every group gets every message",
     "first publish": "what is published before any group subscribed is kept for the groups of the first app",
+    "new group": "a group that is added later gets only what is published from then on",
     "requests": "request() returns the handler's reply",
 }
-_TESTED: Final = ("memory", "sqlite", "postgres", "mysql", "mariadb", "kafka", "amqp", "redis")
+_TESTED: Final = ("memory", "sqlite", "postgres", "mysql", "kafka", "amqp", "redis")
+_ALSO: Final = {"mariadb": "mysql", "valkey": "redis", "unix": "redis", "sentinel": "redis"}
 
 
 class Facts(NamedTuple):
@@ -42,7 +46,8 @@ class Facts(NamedTuple):
     @property
     def broker(self) -> str | None:
         """The kind of broker, such as ``amqp``. None for a broker of another package."""
-        return next((scheme for scheme in _TESTED if self.url.startswith(scheme)), None)
+        scheme = next((scheme for scheme in (*_TESTED, *_ALSO) if self.url.startswith(scheme)), "")
+        return _ALSO.get(scheme, scheme) or None
 
     @property
     def ordered(self) -> bool:
@@ -73,6 +78,20 @@ class Facts(NamedTuple):
         """One process of the group reads at a time."""
         single = getattr(self.subscription.source, "single_active", False)
         return self.one_position or single or (self.ordered and self.broker in ("amqp", "redis"))
+
+    @property
+    def queue_type(self) -> str | None:
+        """The type of its queue, if the broker is RabbitMQ."""
+        return "quorum" if self.reads("str") else getattr(self.subscription.source, "type", None)
+
+    @property
+    def replays(self) -> bool:
+        """The source is a log, and a new group begins at its first message."""
+        source = self.subscription.source
+        if self.reads("Stream"):
+            return getattr(source, "offset", None) == "first"
+        start = getattr(getattr(source, "log", source), "start", "earliest")
+        return (self.broker == "kafka" or self.reads("Shared")) and start == "earliest"
 
     @property
     def owns_keys(self) -> bool:
@@ -145,6 +164,18 @@ EXCEPTIONS: Final = (
         lambda it: it.lacks("attempts"),
         "without a column for attempts=, each process counts by itself",
         "own tables",
+    ),
+    Exemption(
+        ("many restarts",),
+        lambda it: it.ordered and it.broker == "amqp" and it.queue_type == "quorum",
+        "the queue counts each restart as a delivery, so a key that waits through more than delivery_limit= (20) "
+        "becomes dead letters, with the messages behind it",
+    ),
+    Exemption(
+        ("many retries",),
+        lambda it: it.consumer_group,
+        "a commit has room for about 550 pauses with jitter per partition; after a restart the others come at once, "
+        "as attempt 1",
     ),
     Exemption(
         ("last error",),
@@ -221,6 +252,12 @@ EXCEPTIONS: Final = (
         lambda it: not it.can.kept,
         "what is published before any group subscribed is refused (Unroutable)",
     ),
+    Exemption(
+        ("new group",),
+        lambda it: it.replays,
+        "a new group reads the whole history that the log still has, unless start= or offset= of its source says "
+        "otherwise",
+    ),
     Exemption(("requests",), lambda it: it.reads("LogSource"), "the write-ahead log has no address for a reply"),
     Exemption(("requests",), lambda it: it.lacks("headers"), "request() needs a column for headers=", "own tables"),
     Exemption(("requests",), lambda it: not it.can.replies, "the broker has no replies, so request() is refused"),
@@ -233,4 +270,6 @@ def exceptions(facts: Facts) -> dict[str, str]:
     for one in EXCEPTIONS:
         if one.applies(facts):
             found = dict.fromkeys(one.promises, one.reason) | found
+    if "pause lasts" in found:
+        return dict.fromkeys(("many restarts", "many retries"), "no pause is stored; see pause lasts") | found
     return found

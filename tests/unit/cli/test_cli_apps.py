@@ -333,6 +333,73 @@ def test_a_move_says_what_would_change(run: Run, module: str, monkeypatch: pytes
     assert "lost: a crash between the handler's commit" in of_pay
 
 
+LATER = """
+from typing import Annotated
+from streamfw import App, Limit, Publisher, every, subscriber
+
+async def remind(out):
+    await out.publish(1, delay=60)
+
+@subscriber("mails", ordered_by="key")
+async def mail(order: int, out: Annotated[Publisher[int], "reminders"]) -> None:
+    await remind(out)
+
+@subscriber("bills")
+async def bill(order: int) -> None: ...
+
+@subscriber("paid", transactional=True, limit=Limit(1))
+async def pay(order: int) -> None: ...
+
+@every(hours=1)
+async def tick() -> None: ...
+
+async def web():
+    await app.cancel("reminders", unique_key="a")
+
+brokers = {"default": "postgres://localhost/x"}
+app = App(mail, bill, brokers=brokers)
+stored = App(mail, bill, pay, tick, brokers=brokers | {"db": "postgres://localhost/x"}, store="db")
+"""
+
+
+def test_a_move_names_what_the_build_cannot_see(run: Run, module: str, tmp_path: Path) -> None:
+    (tmp_path / f"{module}.py").write_text(LATER)
+    code, text, _ = run("check", f"{module}:app", "--broker", "kafka://there")
+    cells, refused = rows(text), "refused at the call; the setting `store` supplies it"
+    assert code == 0
+    assert [
+        "mail",
+        "mails",
+        "probably not",
+        f"{module}.py:6 uses delay=, which that broker refuses at the call",
+    ] in cells
+    assert ["bill", "bills", "yes"] in cells
+    assert ["publish_unique, cancel, reschedule", "by the broker", refused, f"{module}.py:22"] in cells
+    assert ["priority=", "by the broker", "refused at the call", "not found"] in cells
+
+
+@pytest.mark.parametrize(
+    ("url", "said"),
+    [
+        ("kafka://there", ["a new group reads the whole history", "about 550 pauses", "session_timeout"]),
+        ("amqp://there", ["one process reads at a time", "delivery_limit= (20)", "consumer_timeout"]),
+        ("valkey://there", ["one process reads at a time", "appendonly"]),
+    ],
+)
+def test_a_move_with_a_store(
+    run: Run, module: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, url: str, said: list[str]
+) -> None:
+    (tmp_path / f"{module}.py").write_text(LATER)
+    monkeypatch.setenv("COLUMNS", "600")
+    code, text, _ = run("check", f"{module}:stored", "--broker", url)
+    cells, changes = rows(text), text.partition("What would change")[2].partition("Subscribers of")[0]
+    assert code == 0
+    assert ["mail", "mails", "yes"] in cells and ["pay", "paid", "yes"] in cells
+    assert ["delay=", "by the broker", "by the store", f"{module}.py:6"] in cells
+    assert [words for words in (*said, "in the store 'db', with an inbox") if words not in changes] == []
+    assert "lost: " not in changes
+
+
 def test_a_move_that_changes_nothing(run: Run, module: str) -> None:
     text = run("check", f"{module}:app", "--broker", "memory://there")[1]
     assert "Nothing would change for ship, bill." in text

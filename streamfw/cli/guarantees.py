@@ -1,0 +1,67 @@
+"""The guarantees of a built subscriber: those of its broker, and those that it has from a store."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from streamfw.broker import Broker
+from streamfw.build.built import BuiltSubscriber
+from streamfw.inbox import Inbox
+from streamfw.limit import RateStore, limits_of
+from streamfw.memory.broker import MemoryBroker
+from streamfw.observe.guarantees import guarantees
+from streamfw.orm.base import Orm
+from streamfw.outbox import Tracked
+from streamfw.tables.guarantees import table_guarantees
+from streamfw.tables.options import QueueTable
+
+__all__ = ["guarantees_of", "in_store"]
+
+
+def guarantees_of(one: BuiltSubscriber, broker: Broker, store: str | None) -> dict[str, str]:
+    """Return the guarantees by their subjects. `store`: that of the app."""
+    of_broker = guarantees(one.capabilities, isinstance(broker, MemoryBroker), one.subscription, broker.url)
+    return dict([*of_broker, *_own_guarantees(one, broker, store)])
+
+
+def in_store(store: str) -> str:
+    """Return the words for a transaction that the app's store supplies."""
+    return (
+        f"in the store {store!r}, with an inbox and an outbox: the writes happen once, two messages with one id count "
+        "as one, and what the handler publishes is sent at least once"
+    )
+
+
+def _own_guarantees(one: BuiltSubscriber, broker: Broker, app_store: str | None) -> Iterator[tuple[str, str]]:
+    """Yield the guarantees that a subscriber has from a store, beside those of its broker."""
+    if isinstance(one.subscription.source, QueueTable):
+        yield from table_guarantees(one.subscription.source, one.subscription)
+    if one.from_store:
+        yield "from the store", ", ".join(one.from_store)
+    if any(limit.is_shared_rate for limit in limits_of(one.declaration.limit)):
+        stored = broker.offers(RateStore) or app_store or any(limit.store for limit in limits_of(one.declaration.limit))
+        yield "rates", "hold over restarts" if stored else "start anew in each process; a store would keep them"
+    if app_store not in (None, one.broker) and not isinstance(one.subscription.source, QueueTable):
+        yield "delays", f"never early; they wait in the store {app_store!r}, and a relay passes them on"
+    if one.declaration.marked:
+        yield "transactions", in_store(str(one.declaration.transactional))
+    elif isinstance(store := one.declaration.transactional, str):
+        yield "transactions", f"in {store!r}: the handler's writes are committed first, then its message is settled"
+    if (commit := one.declaration.commit) is not None:
+        yield (
+            "commits",
+            (
+                f"shared by up to {commit.count} messages or {commit.within:g} s: locks last longer, and if one "
+                "handler fails, the others run again without using an attempt"
+            ),
+        )
+    for orm in one.compiled.components:
+        if isinstance(orm, Orm):
+            yield "ORM", f"{orm.describe()}: its connection has the transaction, with marks and publishes"
+    for name in sorted(one.compiled.borrows):
+        yield f"pool of {name}", "it borrows the pool, outside of any transaction, and may fill it up to pool_size"
+    if one.capabilities.at_most_once and any(isinstance(layer, Tracked) for layer in one.using.middleware):
+        yield "delivery", "at least once for what is published with Tracked, until one process has handled it"
+    inboxes = [layer.guarantee(one.using) for layer in one.using.middleware if isinstance(layer, Inbox)]
+    if inboxes:
+        yield "inbox", "; ".join(filter(None, inboxes))
