@@ -13,6 +13,7 @@ from streamfw.errors import BrokerRefused, UnknownRefusal
 from streamfw.memory.broker import MemoryBroker
 from streamfw_kafka import errors as kafka
 from streamfw_mysql import errors as mysql
+from streamfw_postgres import PostgresBroker
 from streamfw_postgres import errors as postgres
 from streamfw_rabbit import errors as rabbit
 from streamfw_redis import errors as redis
@@ -89,3 +90,22 @@ async def test_an_unknown_error_is_permanent_before_anything_has_worked(monkeypa
         async with broker.connect():
             pass
     assert not error.value.transient
+
+
+async def test_an_unknown_error_of_a_real_server_passes(database):
+    seen, sql = [], await database.connect()
+
+    @subscriber("q")
+    async def work(number: int):
+        seen.append(number)
+
+    broker = PostgresBroker(database.dsn, auto_migrate=True, poll=0.05)
+    async with App(work, broker=broker).running() as app:
+        await sql.execute("""create function odd() returns trigger language plpgsql as
+          $$ begin raise 'odd' using errcode = 'ZZ999'; end $$;
+        create trigger odd before update on streamfw.message for each row execute function odd()""")
+        await app.publish("q", 1)
+        await eventually(lambda: "ZZ999" in str(app.health()) and not app.health().ok)
+        await sql.execute("drop function odd cascade")
+        await eventually(lambda: seen and app.health().ok)
+    await sql.close()

@@ -11,6 +11,7 @@ from streamfw import App, Message, subscriber
 from streamfw.errors import Unavailable
 from streamfw.orm.sqlalchemy import Sessions
 from streamfw_mysql import MySqlBroker, QueueTable, Transaction, migrate
+from streamfw_mysql.errors import Lost
 from tests.helpers import eventually
 from tests.services import mysql as servers
 
@@ -126,3 +127,11 @@ async def test_errors_of_proxies_and_failovers_pass(mysql, url, caplog):
             await asyncio.to_thread(mysql.sql, "delete from fault")
             await eventually(lambda: mysql.sql(LEFT) == [(0,)])
     assert len(seen) == 5
+
+
+async def test_after_an_unknown_error_at_the_commit_the_outcome_is_unknown(url):
+    async with MySqlBroker(url).connect() as connection:
+        link = await connection.database.shared.take()
+        with pytest.raises(Lost, match="1399"):
+            await link.send([f"xa start '{id(link)}'", "commit"])
+        assert link.broken
