@@ -86,6 +86,7 @@ nav:
           - asyncapi.md
           - recipes.md
       - Databases:
+          - store.md
           - transactions.md
           - outbox-and-inbox.md
           - inbox.md

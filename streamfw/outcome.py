@@ -18,14 +18,12 @@ from .errors import (
     BrokerError,
     BrokerUnavailable,
     CodecUnavailable,
-    Duplicate,
     MessageError,
     OutcomeUnknown,
-    Rejected,
     StreamError,
     Unavailable,
-    Unsupported,
 )
+from .failures.publishes import never_succeeds
 from .failures.tracebacks import place_of, summary_of, traceback_of
 from .message import ERROR_PLACE, TRACEBACK, Message
 from .util.printable import error_text, one_line
@@ -242,7 +240,7 @@ class Policy:
                     return self._limited(message, Retry(), broken)
         if held_up:
             return self._limited(message, self._uncounted_retry(message), result)
-        if isinstance(result, MessageError) or _never_succeeds(result):
+        if isinstance(result, MessageError) or never_succeeds(result):
             return self._limited(message, dead_letter(result), result)
         return self._limited(message, Retry(), result)
 
@@ -304,13 +302,6 @@ def _is_broker_trouble(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return all(map(_is_broker_trouble, error.exceptions))
     return isinstance(error, _BROKER_TROUBLE)
-
-
-def _never_succeeds(error: BaseException) -> bool:
-    """Return whether a handler asked a broker for something that it can never do. A duplicate ends with its wait."""
-    if isinstance(error, BaseExceptionGroup):
-        return any(map(_never_succeeds, error.exceptions))
-    return isinstance(error, Rejected | Unsupported) and not isinstance(error, Duplicate)
 
 
 def dead_letter(error: BaseException) -> DeadLetter:

@@ -11,6 +11,7 @@ from typing import Final
 
 from streamfw.broker import UnitOfWork
 from streamfw.errors import BrokerRefused, PublishError, Rejected
+from streamfw.failures.publishes import TransactionFailed
 from streamfw.message import Outgoing
 from streamfw.store.watch import Step
 
@@ -88,7 +89,7 @@ async def refusals(unit: UnitOfWork, messages: Sequence[Outgoing]) -> list[Publi
     try:
         await unit.join()
     except BrokerRefused as error:
-        return [Rejected(str(error), name=m.name, message_id=m.message_id) for m in messages]
+        return [TransactionFailed(str(error), name=m.name, message_id=m.message_id) for m in messages]
     return []
 
 

@@ -94,10 +94,10 @@ class Builder:
     def build(self, declared: Sequence[Declaration], publishers: Sequence[Publisher[Any]]) -> Built:
         """Build the app. Raises one `ExceptionGroup` of `BuildError` and `ConfigError`."""
         self._brokers = make_brokers(self._settings, self._given, self._errors)
-        self._store = StoreUse(self._store_name(), self._brokers, declared, self._app.outbox)
-        self._outbox = OutboxUse(self._app, self._brokers, self._store)
         used = components_among(self._middleware, self._publish_middleware, *(d.middleware for d in declared))
-        self._store.attach(used)
+        parts = [self._app.outbox, *used, *components_among(self._components)]
+        self._store = StoreUse(self._store_name(), self._brokers, declared, parts)
+        self._outbox = OutboxUse(self._app, self._brokers, self._store)
         for mistake in misplaced(self._components, used):
             self.wrong("components", mistake)
         self._components = components_among(self._components)

@@ -52,7 +52,7 @@ class OutboxUse:
         stores = set() if self._outbox is None else {outbox.store}
         trackers = [one for one in components_among(app.publish_middleware) if isinstance(one, Tracked)]
         for tracked in trackers:
-            tracked.attach(app_name, stores)
+            tracked.attach(app_name, stores, self._waiting)
         for name, broker in self.brokers.items():
             given = name in app.brokers or name in app.settings.brokers
             used = (given and outbox.relay) or any(one.broker == name for one in declared)

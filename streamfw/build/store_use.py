@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
 
 import msgspec
 
@@ -11,8 +12,8 @@ from streamfw.brokerkit.option_errors import near, no_broker
 from streamfw.declaration import Declaration
 from streamfw.inbox import Inbox
 from streamfw.inbox.marks import MarkStore
+from streamfw.limit import RateStore
 from streamfw.memory.broker import MemoryBroker
-from streamfw.outbox.outbox import Outbox
 from streamfw.outbox.tracked import Tracked
 from streamfw.scheduling.schedule import Schedule
 from streamfw.scheduling.store import ScheduleStore
@@ -21,13 +22,18 @@ from streamfw.shared.options import Shared
 from streamfw.store.sql import SqlStore
 from streamfw.store.transactions import Transactions
 from streamfw.tables.options import QueueTable
+from streamfw.unique import UniqueMessages
+
+from .transactions import store_of
 
 __all__ = ["StoreUse", "store_mistakes"]
+
+_NEEDED: Final = (Transactions, MarkStore, ScheduleStore, RateStore, UniqueMessages)
 
 
 def store_mistakes(name: object, brokers: Mapping[str, Broker]) -> Iterator[str]:
     """Yield what is wrong with the setting `store`. A value that may be a URL is not shown."""
-    able = [each for each, one in brokers.items() if one.offers(Transactions) and one.offers(MarkStore)]
+    able = [each for each, one in brokers.items() if all(map(one.offers, _NEEDED))]
     example = 'write store = "db", and the URL of the database below [brokers.db]'
     if not isinstance(name, str) or not name or any(sign in name for sign in ":/@="):
         kind = "an empty name" if name == "" else "a URL or a path" if isinstance(name, str) else type(name).__name__
@@ -43,27 +49,27 @@ class StoreUse:
     """The store of one app.
 
     - `name`: None without a store. If the broker ``default`` is the same database, it takes the store's place, and the
-      configured name is its `twin`. Not if the code names the store for a transaction or an outbox.
+      configured name is its `twin`. Not if the code names the store for a transaction or a component.
     - `added`: the inbox, if a subscriber has got it.
     """
 
     def __init__(
-        self, name: str | None, brokers: Mapping[str, Broker], declared: Sequence[Declaration], outbox: Outbox | None
+        self, name: str | None, brokers: Mapping[str, Broker], declared: Sequence[Declaration], parts: Sequence[object]
     ) -> None:
+        """Give the store to those `parts` that name none: the outbox and the components."""
         self._brokers, self.name = brokers, name
         self.twin: str | None = None
-        named = [outbox and outbox.store, *(d.transactional for d in declared)]
+        unnamed = [one for one in parts if isinstance(one, Inbox | Tracked)]
+        for one in unnamed:
+            one.use_store(None)  # an earlier build may have given it another
+        named = [getattr(one, "store", None) for one in parts] + [store_of(d) for d in declared]
         if name is not None and name != "default" and name not in named and "default" in brokers:
             store, default = brokers[name], brokers["default"]
             if store.offers(SqlStore) and store.address() == default.address():
                 self.name, self.twin = "default", name
+        for one in unnamed:
+            one.use_store(self.name)
         self.added: list[Inbox] = []
-
-    def attach(self, components: Sequence[object]) -> None:
-        """Give the store to the components that name none."""
-        for one in components:
-            if isinstance(one, Inbox | Tracked):
-                one.use_store(self.name)
 
     def has_data_of(self, broker: str) -> bool:
         """Return whether the users of `broker` have their tables in the store. A database that the code names has its

@@ -80,6 +80,25 @@ class SyncApp:
         )
         return self._call(work, options.get("using") is not None)
 
+    def cancel(
+        self, name: str, *, message_id: str | None = None, unique_key: str | None = None, broker: str = "default"
+    ) -> bool:
+        """Remove a message that still waits at `name`. See `App.cancel`."""
+        return self._call(self.app.cancel(name, message_id=message_id, unique_key=unique_key, broker=broker), False)
+
+    def reschedule(
+        self,
+        name: str,
+        delay: float,
+        *,
+        message_id: str | None = None,
+        unique_key: str | None = None,
+        broker: str = "default",
+    ) -> bool:
+        """Deliver a waiting message `delay` seconds from now. See `App.reschedule`."""
+        work = self.app.reschedule(name, delay, message_id=message_id, unique_key=unique_key, broker=broker)
+        return self._call(work, False)
+
     def request(
         self,
         name: str,

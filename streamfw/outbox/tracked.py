@@ -92,7 +92,8 @@ class Tracked(Component):
     - `aliases`: other URLs of this app's brokers, and names of other apps. Their messages are published again too.
 
     A publish returns when the message is stored. In a transaction of the store, it is stored with the commit or never.
-    A message that goes into a transaction of its own broker or of an `Outbox` is not tracked.
+    A message that goes into a transaction of its own broker or of an `Outbox`, or that waits in the app's `store`, is
+    not tracked.
     """
 
     name = "tracked"
@@ -111,6 +112,7 @@ class Tracked(Component):
         self._targets: dict[str, _Target] = {}
         self._aliases, self._app_name = aliases, UNNAMED
         self._outboxes: Collection[str] = ()
+        self._delayed: Collection[str] = ()
         self._reading = Trouble(logger, "reading tracked messages")
         self._removing = Trouble(logger, "removing tracked messages")
         self._acknowledged: list[tuple[str, str]] = []
@@ -129,9 +131,10 @@ class Tracked(Component):
         """Note the store of the app. Called at build."""
         self._store = store_named(self._given_store, store)
 
-    def attach(self, app_name: str, outboxes: Collection[str]) -> None:
-        """Note the app that publishes, and the store of its outbox. Called at build."""
-        self._app_name, self._outboxes = app_name, outboxes
+    def attach(self, app_name: str, outboxes: Collection[str], delayed: Collection[str] = ()) -> None:
+        """Note the app that publishes, the store of its outbox, and the brokers whose `delayed` messages wait there.
+        Called at build."""
+        self._app_name, self._outboxes, self._delayed = app_name, outboxes, delayed
 
     # -- as a component
 
@@ -208,7 +211,7 @@ class Tracked(Component):
         target = self._targets.setdefault(broker, _Target(broker))
 
         async def track(message: Outgoing, call_next: NextPublish) -> object:
-            if message.name not in self._names or not self._active:
+            if message.name not in self._names or not self._active or (message.delay and broker in self._delayed):
                 return await call_next(message)
             unit = None if message.at_once else CURRENT_UNIT.get(None)
             if message.using is not None or message.unique is not None or self._is_of(unit, broker, *self._outboxes):

@@ -56,7 +56,8 @@ def lent(
             wait=wait if settings.wait is None else min(settings.wait, wait),
         )
         if brokers is not None:
-            instead["_brokers"] = brokers(dict.fromkeys(["default", *settings.brokers, *saved["_brokers"]]))
+            store = [settings.store] if isinstance(settings.store, str) else []  # its URL may come only in production
+            instead["_brokers"] = brokers(dict.fromkeys(["default", *settings.brokers, *saved["_brokers"], *store]))
         elif saved["_built"] is not None:
             instead["_brokers"] = dict(saved["_built"].brokers)  # the same objects, not others with the same URL
         if state is not None:

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import asyncpg
 
-from streamfw.errors import BrokerError, BrokerRefused, OutcomeUnknown, PublishError, Rejected
+from streamfw.errors import BrokerError, BrokerRefused, OutcomeUnknown, PublishError
+from streamfw.failures.publishes import TransactionFailed
 from streamfw.message import Outgoing
 from streamfw.tables.routes import TableRoutes
 from streamfw.unit_of_work import too_late
@@ -165,5 +166,5 @@ async def _answered(
         known = translated(error, "publishing in a handler's transaction")
         known.__cause__ = error
         if isinstance(error, asyncpg.InFailedSQLTransactionError):  # the handler's doing, and no trouble of the broker
-            return [Rejected(str(known), name=one.name, message_id=one.message_id) for one in messages]
+            return [TransactionFailed(str(known), name=one.name, message_id=one.message_id) for one in messages]
         return [failure(message, known) for message in messages]

@@ -1,0 +1,18 @@
+"""Tells the failed publishes of a handler that a retry can help from those that it cannot."""
+
+from __future__ import annotations
+
+from streamfw.errors import Duplicate, Rejected, Unsupported
+
+__all__ = ["TransactionFailed", "never_succeeds"]
+
+
+class TransactionFailed(Rejected):
+    """The handler's transaction had failed before this publish. The next attempt has a new one."""
+
+
+def never_succeeds(error: BaseException) -> bool:
+    """Return whether a handler has asked a broker for something that it can never do."""
+    if isinstance(error, BaseExceptionGroup):
+        return any(map(never_succeeds, error.exceptions))
+    return isinstance(error, Rejected | Unsupported) and not isinstance(error, Duplicate | TransactionFailed)
