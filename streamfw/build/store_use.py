@@ -24,7 +24,7 @@ from streamfw.store.transactions import Transactions
 from streamfw.tables.options import QueueTable
 from streamfw.unique import UniqueMessages
 
-from .transactions import store_of
+from .transactions import has_test_transaction, store_of
 
 __all__ = ["StoreUse", "store_mistakes"]
 
@@ -90,8 +90,11 @@ class StoreUse:
 
     def runs(self, d: Declaration, capabilities: Capabilities) -> bool:
         """Return whether ``transactional=True`` means a transaction of the store, beside the source."""
-        if self.name is None or not capabilities.transactions:
-            return self.name is not None
+        if self.name is None:
+            return False
+        broker = self._brokers[d.broker]
+        if not capabilities.transactions or (isinstance(broker, MemoryBroker) and not has_test_transaction(broker)):
+            return True
         return d.broker != self.name and self.has_data_of(d.broker) and not isinstance(d.source, QueueTable)
 
     def in_transaction(self, d: Declaration, middleware: Sequence[object]) -> Declaration:

@@ -29,7 +29,7 @@ from streamfw.util.functions import place_of
 from .signature import Compiled
 from .unit_types import session_base, sessions_of
 
-__all__ = ["TransactionUse", "store_of", "with_middleware"]
+__all__ = ["TransactionUse", "has_test_transaction", "store_of", "with_middleware"]
 
 _IN_TESTS = "TestApp(app, transaction=a function that gives an async context manager), or use Postgres (live=True)"
 
@@ -60,7 +60,7 @@ class TransactionUse:
         """Return the ORM on whose connection the transaction of `d` runs."""
         name = store_of(d) or ""
         store, kind = self._brokers.get(name), next(iter(sessions_of(d.handler)), None)
-        if store is None or (_has_test_transaction(store) if kind else place_of(d.handler, d.run_in) != "thread"):
+        if store is None or (has_test_transaction(store) if kind else place_of(d.handler, d.run_in) != "thread"):
             return None
         for orm in sorted(self.orms, key=lambda orm: (orm not in self._given, orm.store is None)):
             fits = orm in self._given or kind is None or issubclass(orm.session or object, kind)
@@ -96,7 +96,7 @@ class TransactionUse:
         if store is None:
             yield f"transactional={name!r}: there is no such broker{near(name, self._brokers)}"
         elif d.transactional is not True and not store.offers(Transactions):
-            yield f"transactional={name!r}: that broker has no transactions for others; one on Postgres has"
+            yield f"transactional={name!r}: that broker has no transactions for others; a database has"
         elif (d.commit or orm or sessions) and not (store.offers(SqlStore) or isinstance(store, MemoryBroker)):
             what = "commit=" if d.commit else "an ORM"
             yield f"{what} needs a transaction in Postgres, MySQL or SQLite: set `store`, or transactional='db'"
@@ -105,7 +105,7 @@ class TransactionUse:
                 "transactional=True needs an `async def` handler, or an ORM: one that runs in a thread takes a Session "
                 "of SQLAlchemy, or uses Django with 'streamfw.integrations.django' in INSTALLED_APPS"
             )
-        elif sessions and orm is None and not _has_test_transaction(store):
+        elif sessions and orm is None and not has_test_transaction(store):
             yield f"memory has no database for its session: pass App(components=[Sessions(maker)]), {_IN_TESTS}"
         elif orm is not None and orm.driver == "psycopg" and find_spec("psycopg") is None:
             yield "a Session needs psycopg 3: pip install 'psycopg[binary]'"
@@ -119,7 +119,7 @@ class TransactionUse:
         store, orm = self._brokers.get(store_of(d) or ""), self.orm_of(d)
         if store is None:
             return
-        if isinstance(store, MemoryBroker) and d.transactional is not True and not _has_test_transaction(store):  # noqa: SIM102
+        if isinstance(store, MemoryBroker) and d.transactional is not True and not has_test_transaction(store):  # noqa: SIM102
             if compiled.uses_unit and not all(map(session_base, compiled.units.values())):
                 how = f"transactional={d.transactional!r}"
                 yield f"{how}: memory has no connection for its handler; say what it gets, {_IN_TESTS}"
@@ -168,5 +168,6 @@ class TransactionUse:
         return inside(call, batch=d.batch is not None, chains=chains), sharing
 
 
-def _has_test_transaction(store: Broker) -> bool:
+def has_test_transaction(store: Broker) -> bool:
+    """Return whether a `TestApp` provides the transactions of this broker."""
     return isinstance(store, MemoryBroker) and getattr(store, "transaction", None) is not None

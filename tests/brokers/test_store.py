@@ -11,9 +11,10 @@ from typing import Annotated
 
 import msgspec
 import pytest
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from typer.testing import CliRunner
 
-from streamfw import App, Backoff, Batch, Limit, Message, Publisher, every, subscriber
+from streamfw import App, Backoff, Batch, Limit, Message, Publisher, Shared, every, subscriber
 from streamfw.broker import Capabilities
 from streamfw.cli.commands import make_program
 from streamfw.errors import Duplicate, Rejected, Unsupported
@@ -21,11 +22,13 @@ from streamfw.inbox import Inbox
 from streamfw.integrations.sync import SyncApp
 from streamfw.limit import RateStore
 from streamfw.memory import MemoryBroker
+from streamfw.orm.sqlalchemy import Sessions
 from streamfw.outbox import Outbox, Tracked
 from streamfw.runtime import reservations
 from streamfw.scheduling.store import ScheduleStore
 from streamfw.testing import TestApp
 from streamfw.unique import UniqueMessages
+from streamfw_kafka import Topic
 from streamfw_sqlite import Transaction
 from tests.helpers import eventually
 
@@ -250,8 +253,8 @@ async def test_a_permit_is_renewed_while_its_handler_runs_and_free_afterwards(ba
         await eventually(lambda: "given back" in claims)
 
 
-async def test_a_test_sees_the_same_with_and_without_a_store(bare):
-    @subscriber("orders")
+async def test_a_test_sees_the_same_with_any_store(bare):
+    @subscriber("orders", transactional=True)
     async def order(number: int, later: Annotated[Publisher[int], "later"]) -> None:
         await later.publish_unique(number, "k", delay=86400, if_waiting="replace")
 
@@ -259,7 +262,7 @@ async def test_a_test_sees_the_same_with_and_without_a_store(bare):
     async def remind(number: int) -> int:
         return number
 
-    for app in (App(order, remind), bare.app(order, remind)):
+    for app in (App(order, remind, store="default"), App(order, remind, store="db"), bare.app(order, remind)):
         async with TestApp(app) as tb:
             await tb.publish("orders", 1)
             await tb.publish("orders", 2)
@@ -406,3 +409,13 @@ def test_commands_see_what_waits_in_the_configured_store(tmp_path, monkeypatch):
             return await app.cancel("later", message_id="one")
 
     assert asyncio.run(cancel())
+
+
+def test_a_shared_log_and_sessions_need_no_name():
+    @subscriber(Shared(Topic("jobs")), transactional=True)
+    async def job(number: int, session: AsyncSession) -> None: ...
+
+    sessions = Sessions(async_sessionmaker(create_async_engine("postgresql+asyncpg://localhost/shop")))
+    brokers = {"default": "kafka://localhost", "db": "postgres://localhost/shop"}
+    one = App(job, brokers=brokers, store="db", components=[sessions]).build().subscribers[0]
+    assert (one.from_store, one.compiled.components) == (("transaction", "journal"), [sessions])
