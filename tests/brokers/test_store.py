@@ -304,9 +304,10 @@ async def test_a_subscriber_that_needs_nothing_costs_no_more_with_a_store():
                 await app.resume(work)
                 await done.wait()
             assert app.snapshot().brokers[1].published == 0
-        return pstats.Stats(profile).total_calls
+        # For each function, because the turns of the loop depend on time.
+        return sum(round(called / count) for _, called, *_ in pstats.Stats(profile).stats.values())
 
-    assert await calls(2000, store="db") < await calls(2000) + 1000  # turns of the loop vary
+    assert await calls(5000, store="db") == await calls(5000) > 10
 
 
 async def test_a_publish_after_the_transaction_has_failed_is_tried_again(bare):
