@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from typer.testing import CliRunner
 
 from streamfw import App, Backoff, Batch, Limit, Message, Publisher, Shared, every, subscriber
-from streamfw.broker import Capabilities
+from streamfw.broker import Capabilities, Delivery, Subscription
 from streamfw.cli.commands import make_program
 from streamfw.errors import Duplicate, Rejected, Unsupported
 from streamfw.inbox import Inbox
@@ -30,7 +30,7 @@ from streamfw.testing import TestApp
 from streamfw.unique import UniqueMessages
 from streamfw_kafka import Topic
 from streamfw_sqlite import Transaction
-from tests.helpers import eventually
+from tests.helpers import eventually, pumps_of
 
 AT_ONCE = Backoff(first=0.001, max=0.001)
 
@@ -287,27 +287,26 @@ async def test_a_reply_to_a_requester_that_is_gone_does_not_stay_in_the_outbox(b
 
 
 async def test_a_subscriber_that_needs_nothing_costs_no_more_with_a_store():
-    async def calls(count, **options):
-        done = asyncio.Event()
+    @subscriber("in", publishes="out")
+    async def work(number: int) -> int:
+        return number
 
-        @subscriber("in", publishes="out", prefetch=1000)
-        async def work(number: int) -> int:
-            if number == count - 1:
-                done.set()
-            return number
-
-        app = App(work, brokers={"default": "memory://", "db": "memory://"}, watchdog=None, **options)
+    async def calls(**options):
+        app = App(work, brokers={"default": "memory://", "db": "memory://"}, **options)
         async with app.running():
-            await app.pause(work)
-            await app.publish_many("in", range(count))
+            call = pumps_of(app)[0].plan.call
             with cProfile.Profile() as profile:
-                await app.resume(work)
-                await done.wait()
-            assert app.snapshot().brokers[1].published == 0
-        # For each function, because the turns of the loop depend on time.
-        return sum(round(called / count) for _, called, *_ in pstats.Stats(profile).stats.values())
+                for _ in range(100):
+                    await call(Delivery(name="in", body=b"1", message_id="1"))
+            assert [one.published for one in app.snapshot().brokers] == [100, 0]
+            assert not await app.connection("db").peek(Subscription("outbox.default", "relay"))
+        return {
+            function: called // 100
+            for function, (_, called, *_) in pstats.Stats(profile).stats.items()
+            if called >= 100
+        }
 
-    assert await calls(5000, store="db") == await calls(5000) > 10
+    assert await calls(store="db") == await calls()
 
 
 async def test_a_publish_after_the_transaction_has_failed_is_tried_again(bare):
