@@ -34,7 +34,7 @@ from streamfw.change import Change
 from . import pydantic_bodies
 from .annotations import without_none
 
-__all__ = ["ANY", "RowType", "Wanted", "json_value", "number_value"]
+__all__ = ["ANY", "RowType", "Wanted", "decimal_of", "json_value", "number_value"]
 
 Wanted: TypeAlias = frozenset[type]
 """The classes that a field and its elements may have. `list` stands for any sequence, and `dict` for any object."""
@@ -143,11 +143,21 @@ def _classes(annotation: Any, depth: int = 0) -> Wanted:
     return frozenset({kind})
 
 
+def decimal_of(text: str) -> Decimal:
+    """Return a number that Postgres can have. Raises `ValueError`, because the digits of others may fill the memory."""
+    try:
+        if -16_384 < (number := Decimal(text)).adjusted() < 131_072:
+            return number
+    except ArithmeticError:
+        pass
+    raise ValueError(f"{text!r:.40} is no number in the range of Postgres")
+
+
 def number_value(text: str, wanted: Wanted) -> str | int:
     """Return a decimal number for a field. msgspec would make an `int` by way of a `float`, which rounds."""
     if int not in wanted or str in wanted or Decimal in wanted:
         return text
-    number = Decimal(text)
+    number = decimal_of(text)
     if number.is_finite() and number == number.to_integral_value():
         return int(number)
     if float in wanted:
@@ -157,11 +167,18 @@ def number_value(text: str, wanted: Wanted) -> str | int:
 
 def json_value(text: str | bytes, wanted: Wanted = ANY) -> Any:
     """Return the value of a JSON column. A number that a `float` would round is a `Decimal`. A `str` field gets the
-    JSON itself, unless that is a string or null."""
+    JSON itself, unless that is a string or null. Raises `ValueError`."""
     try:
-        value = _decode(text)
-    except msgspec.DecodeError:  # Postgres allows half a surrogate pair, and integers of any length
-        value = json.loads(text, parse_float=_fraction, parse_int=_integer)
+        try:
+            value = _decode(text)
+        except msgspec.DecodeError:  # Postgres allows half a surrogate pair, and integers of any length
+            value = json.loads(text, parse_float=_fraction, parse_int=_integer)
+    except RecursionError:
+        if wanted != {str}:
+            raise ValueError("its JSON is nested too deeply for Python") from None
+        value = []
+    except ArithmeticError:
+        raise ValueError("its JSON has a number with an exponent of more than 18 digits") from None
     if len(wanted) == 1 and str in wanted and not isinstance(value, str | None):
         return text if isinstance(text, str) else text.decode()
     return value

@@ -67,10 +67,17 @@ def kind_in(schema: Mapping[str, Any]) -> Kind:
     schema = schema.get("items") or schema
     name, parameters = str(schema.get("name")).rpartition(".")[2], schema.get("parameters") or {}
     if "scale" in parameters:
-        return Kind("numeric", int(parameters["scale"]))
+        return Kind("numeric", _digits(int(parameters["scale"])))
     if name == "Bits":
-        return Kind("bit", int(parameters.get("length", 0)) % (2**31 - 1))  # that length stands for any
+        return Kind("bit", _digits(int(parameters.get("length", 0)) % (2**31 - 1)))  # that length stands for any
     return _LOGICAL.get(name, Kind("text"))
+
+
+def _digits(count: int) -> int:
+    """Bound a scale or a length, because each value is padded to it."""
+    if count > 1 << 20:
+        raise ValueError(f"its schema has a column with {count} digits")
+    return count
 
 
 def _declared_kind(column: str, sql: str) -> Kind:

@@ -59,10 +59,13 @@ class DebeziumEnvelope(JsonCodec):
         table_of = lru_cache(256)(lambda *place: _Table(row, self._declared, self._identity, *place))
 
         def decode(body: bytes, key: str | None = None) -> Any:
-            event, schema = _opened(body)
-            source = event["source"]
-            table = table_of(source.get("schema") or "public", source.get("table") or "", schema)
-            return table.change(event, key) if row.in_change else table.new_row(event)
+            try:
+                event, schema = _opened(body)
+                source = event["source"]
+                table = table_of(source.get("schema") or "public", source.get("table") or "", schema)
+                return table.change(event, key) if row.in_change else table.new_row(event)
+            except (TypeError, LookupError, AttributeError, OverflowError, RecursionError) as error:
+                raise ValueError(f"a part of it does not have the form of Debezium: {error!r}") from error
 
         return KeyedDecoder(decode) if row.in_change else decode
 

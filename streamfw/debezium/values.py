@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from streamfw.bodies.row_types import Wanted, json_value, number_value
+from streamfw.bodies.row_types import Wanted, decimal_of, json_value, number_value
 
 from .columns import Kind
 
@@ -62,14 +62,16 @@ _TIMES: Final = {
 
 
 def decimal_text(encoded: str, scale: int) -> str:
-    """Return a decimal from Base64 with its digits as an integer."""
+    """Return a decimal from Base64 with its digits as an integer. Raises `ValueError`."""
+    if len(encoded) > 82_000 or not -2048 < scale < 16_384:  # the conversion takes quadratic time
+        raise ValueError("the number is beyond the range of Postgres")
     sign, digits, _ = Decimal(int.from_bytes(b64decode(encoded, validate=True), signed=True)).as_tuple()
     return f"{Decimal((sign, digits, -scale)):f}"
 
 
 def _with_scale(value: float | Decimal, scale: int) -> str:
     """Return a number with at least so many decimal places."""
-    whole, _, fraction = f"{Decimal(str(value)):f}".partition(".")
+    whole, _, fraction = f"{decimal_of(str(value)):f}".partition(".")
     return f"{whole}.{fraction.ljust(scale, '0')}".rstrip(".")
 
 
@@ -99,7 +101,7 @@ class ColumnReader:
         if isinstance(value, int | float | Decimal) and kind is not None and kind.name == "numeric" and wanted:
             return number_value(_with_scale(value, kind.digits or 0), wanted)  # Connect's decimal.format=NUMERIC
         if isinstance(value, Decimal):  # a float would round it
-            return number_value(f"{value:f}", wanted) if wanted else value
+            return number_value(_with_scale(value, 0), wanted) if wanted else value
         if type(value) is int and int not in wanted and float not in wanted:
             kind = kind if kind is not None and kind.name in _TIMES else self._kind_of(value, wanted)
             return value if kind is None else _time(value, kind, wanted)
@@ -147,7 +149,11 @@ class ColumnReader:
             self._base64 = True
             why = "its scale is only in the schema; set decimal.handling.mode=string in Debezium, or else"
             raise self._ambiguous(why, "numeric(12,2)", "money")
-        self._base64 = False
+        if encoded and kind is None and self._base64 is None:
+            why = f"{value!r:.40} may be Base64, or the digits of decimal.handling.mode=string (then omit the scale)"
+            raise self._ambiguous(why, "numeric(12,2)", "numeric")
+        if value[-1:].isdigit():  # NaN and infinity are words in every mode
+            self._base64 = False
         return value
 
     def _kind_of(self, value: int, wanted: Wanted) -> Kind | None:

@@ -32,6 +32,10 @@ def read(value, hint, **columns):
         (43200000, "time(3)", dt.time(12)),
         ("AeJA", "numeric(12, 2)", "1234.56"),
         ("/h3G", "money", "-1234.50"),
+        ("1234", "numeric(12,2)", Decimal("-26588.24")),
+        ("1234", "numeric(12,2)", -26588.24),
+        ("1234", "numeric(9)", -2658824),
+        ("12345678", "numeric", 12345678),
         ("AIA=", "decimal(5)", "128"),
         ("eBay", "text", "eBay"),
         ("eBay", "char(4)", "eBay"),
@@ -65,6 +69,22 @@ def test_other_modes_of_the_connector(text, declared, expected):
     row = dataclasses.make_dataclass("Row", [("v", type(expected))])
     decode = DebeziumEnvelope(columns=declared and {"v": declared}).decoder(row)
     assert decode(event("c", after={"v": "?"}).replace(b'"?"', text.encode())).v == expected
+
+
+def test_only_digits_that_are_no_base64_show_the_mode_of_the_connector():
+    decode = DebeziumEnvelope().decoder(dict[str, Decimal])
+    assert decode(event("c", after={"v": "NAN"}))["v"].is_nan()
+    with pytest.raises(ValueError, match="may be Base64"):
+        decode(event("c", after={"v": "1234"}))
+    assert [decode(event("c", after={"v": text}))["v"] for text in ("12", "1234")] == [12, 1234]
+
+
+@pytest.mark.parametrize(
+    "value", [b"1e999999999", b'"1.e999999999"', b'{"scale":999999999,"value":"AQ=="}', b"[" * 100_000]
+)
+def test_a_value_that_would_fill_the_memory(value):
+    with pytest.raises(ValueError, match=r"range of Postgres|recursion|nested"):
+        DebeziumEnvelope().decoder(dict[str, int])(event("c", after={"v": "?"}).replace(b'"?"', value))
 
 
 def test_other_values_need_none():
