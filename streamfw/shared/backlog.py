@@ -15,7 +15,7 @@ from collections.abc import Container, Iterable, Sequence
 
 import msgspec
 
-from .requests import OFFSET_BITS, PARTITIONS, Refill, Scan
+from .requests import OFFSET_BITS, PARTITIONS, Int64, Refill, Scan
 
 
 class Limits(msgspec.Struct, frozen=True, array_like=True):
@@ -42,7 +42,7 @@ class Parked(msgspec.Struct, array_like=True, gc=False):
     """The unlisted messages of a key: at most `count`, from address `first` on."""
 
     first: int
-    count: int
+    count: Int64
 
 
 class Backlog:

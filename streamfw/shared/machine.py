@@ -22,7 +22,22 @@ from typing import Literal, TypeAlias
 import msgspec
 
 from .backlog import Backlog, Key, Limits
-from .requests import OFFSET_BITS, Claim, Extend, Finish, Note, Refill, Renew, Request, Return, Row, Scan, Seek, Trim
+from .requests import (
+    OFFSET_BITS,
+    Claim,
+    Extend,
+    Finish,
+    Int64,
+    Note,
+    Refill,
+    Renew,
+    Request,
+    Return,
+    Row,
+    Scan,
+    Seek,
+    Trim,
+)
 
 Standing: TypeAlias = Literal["held", "expired", "finished"]
 """A message, seen from a claim that had it."""
@@ -47,8 +62,8 @@ class Tried(msgspec.Struct, array_like=True, gc=False):
     first: int
     claim: int
     lease: int
-    attempts: int = 1
-    recovered: int = 0
+    attempts: Int64 = 1
+    recovered: Int64 = 0
     done: bool = False
 
 
@@ -74,6 +89,7 @@ class Machine:
         self.epoch = ""
         self.now = self.wall = self.digest = self.leased = self.seeks = self.scanner = self.scanned_at = 0
         self.last_pause = 0  # leases that are no claims have negative numbers
+        self.returns = 0  # how often messages came back to a key that stayed locked; no part of the stored state
 
     @property
     def ready(self) -> bool:
@@ -211,6 +227,7 @@ class Machine:
             if tried.done or not (tried.attempts or tried.recovered):
                 del self.tried[address]
         self.backlog.free([key for _, key, _ in messages])
+        self.returns += any(key.locked and key.busy for _, key, _ in messages)
 
     def _expire(self, number: int, lease: Lease) -> None:
         messages = self._detach(number, lease.addresses.tolist())

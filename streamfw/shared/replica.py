@@ -264,13 +264,12 @@ class Replica:
         received = self._loop.time()
         results: list[Result] = []
         for at, data in zip(tail.times, tail.rows, strict=True):
+            self._was_ready = machine.ready
             try:
-                row = decode_row(data)
-            except ValueError as error:
+                results = machine.apply(at, row := decode_row(data))
+            except (ValueError, LookupError, OverflowError) as error:  # the last two: it contradicts the state
                 raise self._damaged(f"row {self.seen + 1}", error) from error
             agreed = agreed and digests.get(row.seen, row.digest) == row.digest
-            self._was_ready = machine.ready
-            results = machine.apply(at, row)
             self.seen, self._stamp = self.seen + 1, at
             digests[self.seen] = machine.digest
             digests.pop(self.seen - _DIGESTS, None)

@@ -24,6 +24,8 @@ OFFSET_BITS: Final = 48
 OFFSET_MASK: Final = (1 << OFFSET_BITS) - 1
 
 Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+Int64: TypeAlias = Annotated[int, msgspec.Meta(ge=-(2**62), le=2**63 - 1)]
+"""A number in a snapshot that can still be stored after rows have changed it."""
 ClaimNumber: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
 Micros: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=10**16)]
 Held: TypeAlias = tuple[int, int, int]

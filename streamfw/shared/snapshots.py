@@ -9,7 +9,7 @@ import msgspec
 
 from .backlog import Key, Limits, Parked
 from .machine import Lease, LeaseKind, Machine, Tried
-from .requests import opened, packed, sealed, unpacked
+from .requests import Int64, opened, packed, sealed, unpacked
 
 _COUNTERS = ("now", "wall", "digest", "leased", "seeks", "scanner", "scanned_at", "last_pause")
 
@@ -17,8 +17,8 @@ _COUNTERS = ("now", "wall", "digest", "leased", "seeks", "scanner", "scanned_at"
 class _Snapshot(msgspec.Struct, array_like=True):
     limits: Limits
     epoch: str
-    counters: list[int]
-    keys: list[tuple[int, int, int, bool]]
+    counters: list[Int64]
+    keys: list[tuple[int, Int64, Int64, bool]]
     waiting: bytes
     ring: list[int]
     parked: dict[int, Parked]
@@ -64,6 +64,8 @@ def load(data: bytes) -> Machine:
     for name, count, busy, locked in snapshot.keys:
         backlog.keys[name] = Key(name, waiting[backlog.waiting : backlog.waiting + count], busy, False, locked)
         backlog.waiting += count
+    if not all(name in backlog.keys and backlog.keys[name].waiting for name in snapshot.ring):
+        raise ValueError("a key without messages has a turn")
     backlog.ring = deque(backlog.keys[name] for name in snapshot.ring)
     for key in backlog.ring:
         key.queued = True

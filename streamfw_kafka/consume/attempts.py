@@ -25,12 +25,14 @@ from __future__ import annotations
 import math
 import time
 import zlib
-from base64 import b64decode, b64encode
+from base64 import b64encode
 from collections.abc import Iterable, Sequence
 from enum import IntEnum
 from typing import Annotated, Final, NamedTuple, TypeVar
 
 import msgspec
+
+from streamfw_kafka.protocol.finished import inflated
 
 __all__ = ["GUILTY", "VERSION", "AttemptNotes", "Note", "State"]
 
@@ -196,8 +198,8 @@ def _packed(rows: Sequence[object]) -> str:
 
 def _unpacked(text: str, decoder: msgspec.json.Decoder[list[T]]) -> list[T]:
     try:
-        return decoder.decode(zlib.decompress(b64decode(text, validate=True)))
-    except (ValueError, zlib.error, msgspec.DecodeError):  # absent, or not written by us
+        return decoder.decode(inflated(text, 1000 * _ROOM))[:_MOST_NOTES]
+    except ValueError:  # absent, or not written by us
         return []
 
 
@@ -213,5 +215,7 @@ def _notes_in(words: dict[str, str], offset: int) -> tuple[dict[int, Note], int]
     notes = {}
     for (distance, used, crashes, state), pause in zip(rows, pauses, strict=True):
         offset += distance
-        notes[offset] = Note(used, crashes, state, since + pause if pause else 0, next(errors, ""))
+        notes[offset] = Note(
+            used, crashes, state, since + min(pause, 2 * int(_LONGEST) * _TICKS) if pause else 0, next(errors, "")
+        )
     return notes, since

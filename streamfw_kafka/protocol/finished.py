@@ -17,7 +17,7 @@ import zlib
 from base64 import b64decode, b64encode
 from typing import Final
 
-__all__ = ["MOST", "finished_in", "finished_word"]
+__all__ = ["MOST", "finished_in", "finished_word", "inflated"]
 
 MOST: Final = 200_000
 """The number of offsets that a map covers, at most."""
@@ -48,7 +48,19 @@ def finished_in(text: str, offset: int) -> str:
         start, _, packed = word.removeprefix("done=").partition(":")
         if word.startswith("done=") and start == str(offset):
             try:
-                return f"{int.from_bytes(zlib.decompress(b64decode(packed, validate=True))):b}"[1:]
-            except (ValueError, zlib.error):  # not written by us
+                return f"{int.from_bytes(inflated(packed, MOST // 8 + 1)):b}"[1 : MOST + 1]
+            except ValueError:  # not written by us
                 return ""
     return ""
+
+
+def inflated(packed: str, most: int) -> bytes:
+    """Undo compression and Base64. Raises `ValueError`, also beyond `most` bytes: zlib expands a thousandfold."""
+    stream = zlib.decompressobj()
+    try:
+        data = stream.decompress(b64decode(packed, validate=True), most + 1)
+    except zlib.error as error:
+        raise ValueError(error) from None
+    if len(data) > most or not stream.eof:
+        raise ValueError("it is too long, or ends early")
+    return data

@@ -18,7 +18,7 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from streamfw.bodies.row_types import Wanted, json_value, number_value
+from streamfw.bodies.row_types import Wanted, decimal_of, json_value, number_value
 
 __all__ = [
     "SESSION",
@@ -99,7 +99,7 @@ def text_json(raw: bytes) -> bytes:
 
 def float_json(raw: bytes) -> bytes:
     """Return the JSON of a float. Infinity and NaN are texts."""
-    return _encode(float(raw)) if raw[-1] <= 57 else b'"%b"' % raw  # 57 is "9"
+    return _encode(float(raw)) if raw[-1:] <= b"9" else b'"%b"' % raw
 
 
 def _compact(raw: bytes) -> bytes:
@@ -165,7 +165,7 @@ def _time(raw: bytes) -> dt.time:
 
 
 def _number(raw: bytes) -> Decimal:
-    return Decimal(str(raw, "ascii"))
+    return decimal_of(str(raw, "ascii"))
 
 
 def _float_or_text(raw: bytes) -> float | str:
@@ -274,8 +274,12 @@ def _array(convert: Converter, delimiter: str, raw: bytes) -> list[Any]:
     for token in _TOKENS[delimiter](text, text.index("{") + 1, len(text) - 1):
         word, quoted = token.group(0, 1)
         if word == "{":
+            if len(levels) == 6:
+                raise ValueError("an array has at most 6 dimensions")
             levels.append([])
         elif word == "}":
+            if len(levels) == 1:
+                raise ValueError("an array has a brace too many")
             inner = levels.pop()
             levels[-1].append(inner)
         elif quoted is not None:

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import struct
 from typing import Any, ClassVar, Final
 
 import aiormq
@@ -60,12 +59,7 @@ class _FastProtocol(SocketProtocol):
 
     def received(self, data: bytes) -> None:
         parser = self.parser
-        try:
-            others = parser.feed(data)
-        except (IndexError, struct.error, UnicodeDecodeError) as error:
-            parser.damage = f"a malformed frame: {error}"
-            others = b""
-        if others:
+        if others := parser.feed(data):
             self._fed_at = self.last_data
             self.reader.feed_data(others)
         elif self.last_data - self._fed_at > _HEARTBEAT_EVERY and not (parser.damage or self.greeting):

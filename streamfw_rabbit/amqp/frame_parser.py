@@ -99,21 +99,23 @@ class FastDelivery(RawDelivery):
 
     @property
     def consumer_tag(self) -> str:
-        method = self._method
-        return method[1 : 1 + method[0]].decode()
+        return _text(self._method, 0)
 
     @property
     def exchange(self) -> str:
-        method = self._method
-        at = 10 + method[0]
-        return method[at + 1 : at + 1 + method[at]].decode()
+        return self._name(10 + self._method[0])
 
     @property
     def routing_key(self) -> str:
-        method = self._method
-        at = 10 + method[0]
-        at += 1 + method[at]
-        return method[at + 1 : at + 1 + method[at]].decode()
+        at = 10 + self._method[0]
+        return self._name(at + 1 + self._method[at]) if at < len(self._method) else ""
+
+    def _name(self, at: int) -> str:
+        """Return a publisher's text. As in `frame_reader`, it is empty if it cannot be decoded."""
+        try:
+            return self._method[at + 1 : at + 1 + self._method[at]].decode()
+        except (UnicodeDecodeError, IndexError):
+            return ""
 
     @property
     def properties(self) -> Properties:
@@ -190,7 +192,11 @@ class Parser:
                 return b""
             data = b"".join(self._held)
             self._held.clear()
-        return self._parsed(data)
+        try:
+            return self._parsed(data)
+        except (IndexError, struct.error) as error:
+            self.damage = f"a malformed frame: {error}"
+            return b""
 
     def _parsed(self, data: bytes) -> bytes:
         at, end = 0, len(data)

@@ -26,6 +26,7 @@ __all__ = ["DamagedHeader", "FrameReader", "properties_of"]
 _START: Final = struct.Struct(">BHI")
 _HEADER: Final = struct.Struct(">HHQ")
 _METHOD: Final = struct.Struct(">HH")
+_UNDECODABLE: Final = (PAMQPException, ValueError, OverflowError, OSError, struct.error, IndexError, RecursionError)
 _METHODS: Final = 1
 _HEADERS: Final = 2
 # Methods with text from publishers. Their arguments in order: a number of bytes, or None for a short string.
@@ -73,7 +74,7 @@ class FrameReader:
             raise AMQPConnectionError(f"Server connection reset: {error!r}") from error
         try:
             return pamqp.frame.unmarshal(start + payload)
-        except (PAMQPException, ValueError, OverflowError, OSError, struct.error, IndexError, RecursionError) as error:
+        except _UNDECODABLE as error:
             frame = _damaged(kind, payload)
             if frame is None:
                 raise AMQPConnectionError(f"a malformed frame: {error!r}") from error
@@ -87,10 +88,10 @@ def _damaged(kind: int, payload: bytes) -> Any:
     names = _NAMES.get(_METHOD.unpack_from(payload)) if kind == _METHODS and len(payload) > _METHOD.size else None
     if names is None:
         return None
-    cleaned = b"\1\0\0" + struct.pack(">I", len(mended := _mended(payload, names)) - 1) + mended
     try:
-        return pamqp.frame.unmarshal(cleaned)[2]
-    except (PAMQPException, ValueError):
+        mended = _mended(payload, names)
+        return pamqp.frame.unmarshal(b"\1\0\0" + struct.pack(">I", len(mended) - 1) + mended)[2]
+    except _UNDECODABLE:
         return None
 
 
