@@ -6,6 +6,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
+from functools import cached_property
 from typing import Self, TypeAlias, cast
 
 from streamfw.broker import Position, QueueStatus
@@ -17,6 +18,7 @@ from .inspection import status_of
 from .machine import Grant, Standing
 from .replica import Receiver, Replica
 from .requests import OFFSET_BITS, Claim, Extend, Finish, Held, Request, Return, Seek
+from .returned import Returned
 from .scanner import REST, Scanner
 
 Receipt: TypeAlias = tuple[int, int]
@@ -98,6 +100,7 @@ class Reader:
         wait: float = 0.0,
         run: int = 0,
         greedy: bool = False,
+        returned: bool = False,
         claim: int | None = None,
         follows: Sequence[Held] = (),
         attempts: int | None = None,
@@ -108,6 +111,7 @@ class Reader:
         empty only after a new look at the log. A cancelled call releases what it has claimed.
 
         - `run`: if not 0, keys are ordered, and each gives at most so many messages. `greedy`: one key after another.
+        - `returned`: also take messages that have come back while later ones of their key are leased.
         - `claim`: a number from 1 to 2**63 - 1. While its lease lasts, a repeat gets the same messages.
         - `follows`: take only further messages of these keys, which the caller holds.
         - `attempts`: messages that were claimed so often are passed to `move` instead, if there is one, and finished.
@@ -115,10 +119,16 @@ class Reader:
         """
         deadline = self._loop.time() + wait
         while not self._stopped:
-            request = Claim(claim or rows.new_token(), limit, micros(lease), run, greedy, list(follows))
-            receiver = Receiver(request, claim is not None or bool(follows))
+            reserved = min(limit, len(self._returned.addresses())) if returned else 0
+            request = Claim(claim or rows.new_token(), limit - reserved, micros(lease), run, greedy, list(follows))
+            receiver, grant = Receiver(request, claim is not None or bool(follows)), None
+            receiver.sent = self._loop.time()
             try:
-                grant = await self._granted(receiver, deadline)
+                grant = await self._granted(receiver, 0.0 if reserved else deadline)
+                if returned:
+                    grant = await self._returned.add_to(grant, request, limit)
+                    if grant is None and (reserved or self._loop.time() < deadline):  # another receiver was faster
+                        continue
                 if grant is None:
                     break
                 found = await self._read(grant, rows.Claim(request.claim, receiver.sent + lease), max_bytes)
@@ -126,13 +136,17 @@ class Reader:
                 receiver.granted.cancel()
                 self.replica.leave(receiver)
                 if not receiver.granted.cancelled() and not receiver.granted.exception():
-                    self.replica.post([Return(request.claim)])
+                    self.replica.post([Return(request.claim, grant.addresses if returned and grant else None)])
                 raise
             if attempts is not None and grant.tried:
                 found = await self._without_exhausted(found, attempts, move)
             if found:
                 return found
         return []
+
+    @cached_property
+    def _returned(self) -> Returned:
+        return Returned(self.replica)
 
     async def _granted(self, receiver: Receiver, deadline: float) -> Grant | None:
         replica, scanner = self.replica, self.scanner

@@ -57,9 +57,10 @@ class _Redrive(msgspec.Struct, rename="camel", forbid_unknown_fields=True):
 
 class _Allowed(msgspec.Struct, rename="camel", forbid_unknown_fields=True, omit_defaults=True):
     redrive_permission: Literal["allowAll", "denyAll", "byQueue"]
-    source_queue_arns: Annotated[list[str], msgspec.Meta(max_length=10)] = []
+    source_queue_arns: Annotated[list[str], msgspec.Meta(max_length=10)] | None = None
 
     def __post_init__(self) -> None:
+        self.source_queue_arns = self.source_queue_arns or None
         if (self.redrive_permission == "byQueue") != bool(self.source_queue_arns):
             raise ValueError("sourceQueueArns is needed with byQueue, and only with it")
 
@@ -90,14 +91,11 @@ def checked(given: Mapping[str, str], fifo: bool) -> dict[str, str]:
     for name, value in given.items():
         if name not in SETTABLE:
             raise unknown(name)
-        value = _normal(name, value)
-        if name == "FifoQueue":
-            if (value == "true") != fifo:
-                raise _wrong(name, "The type of a queue cannot be changed")
-        elif name in FIFO_DEFAULTS and not fifo:
+        if name in FIFO_DEFAULTS and not fifo:
             raise unknown(name, " Only FIFO queues have it.")
-        else:
-            found[name] = value
+        found[name] = _normal(name, value)
+    if found.get("FifoQueue") == "false":
+        raise _wrong("FifoQueue", "The type of a queue cannot be changed")
     return found
 
 
@@ -122,7 +120,7 @@ def _normal(name: str, value: str) -> str:
             return msgspec.json.encode(msgspec.json.decode(value)).decode()
         if name == "RedriveAllowPolicy":
             allowed = msgspec.json.decode(value, type=_Allowed)
-            for arn in allowed.source_queue_arns:
+            for arn in allowed.source_queue_arns or ():
                 name_in(name, arn)
             return msgspec.json.encode(allowed).decode()
         redrive = msgspec.json.decode(value, type=_Redrive, strict=False)
@@ -159,7 +157,7 @@ def takes_letters(target: StoredQueue, source: str) -> bool:
         return True
     allowed = msgspec.json.decode(policy, type=_Allowed)
     return allowed.redrive_permission == "allowAll" or any(
-        arn.endswith(f":{source}") for arn in allowed.source_queue_arns
+        arn.endswith(f":{source}") for arn in allowed.source_queue_arns or ()
     )
 
 

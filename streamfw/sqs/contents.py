@@ -27,14 +27,14 @@ ENCODING: Final = "streamfw-body-encoding"
 TRACE: Final = "AWSTraceHeader"
 
 _forbidden: Final = re.compile("[\0-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]").search
-_is_name: Final = re.compile(r"(?!aws\.|amazon\.)(?=.{1,256}\Z)[\w-]+(\.[\w-]+)*", re.ASCII | re.I).fullmatch
+_is_name: Final = re.compile(r"(?!aws\.|amazon\.)(?=.{1,256}\Z)[\w-]+(\.[\w-]+)*", re.I).fullmatch
 _is_type: Final = re.compile(r"(String|Number|Binary)(\..{1,249})?").fullmatch
 _is_number: Final = re.compile(r"[+-]?(\d++\.?\d*+|\.\d++)([eE][+-]?\d{1,4})?", re.ASCII).fullmatch
 _is_id: Final = re.compile(r"[!-~]{1,128}").fullmatch
 
 
 class Extras(msgspec.Struct, omit_defaults=True, gc=False):
-    """The value of `EXTRAS`. `types` omits ``String``. The last three fields belong to dead letters."""
+    """The value of `EXTRAS`. `types` omits ``String``. The last four fields belong to dead letters."""
 
     types: dict[str, str] = {}
     deduplication: str | None = None
@@ -42,6 +42,7 @@ class Extras(msgspec.Struct, omit_defaults=True, gc=False):
     source: str | None = None
     sent: int | None = None
     receives: int = 0
+    first_received: int | None = None
 
 
 _NO_EXTRAS: Final = Extras()
@@ -69,7 +70,7 @@ def attributes_digest(values: Mapping[str, Value]) -> str:
 
 def attributes_size(values: Mapping[str, Value]) -> int:
     """Return the bytes that attributes add to the size of their message."""
-    return sum(len(name) + len(value.data_type.encode()) + len(bytes_of(value)) for name, value in values.items())
+    return sum(len((name + value.data_type).encode()) + len(bytes_of(value)) for name, value in values.items())
 
 
 def check_id(parameter: str, value: str) -> None:
@@ -122,12 +123,14 @@ def _fits(number: Decimal) -> bool:
     return not number or (Decimal("1e-128") <= number <= Decimal("1e126") and not any(number.as_tuple().digits[38:]))
 
 
-def trace_in(values: Mapping[str, Value]) -> str | None:
-    """Check ``MessageSystemAttributes``, and return the only one that exists."""
+def trace_in(values: Mapping[str, Value], header: bytes) -> str | None:
+    """Check ``MessageSystemAttributes``, and return the only one that exists, or else the request's `header`."""
     for name, value in values.items():
         if name != TRACE or value.data_type != "String" or _mistake(name, value) or len(bytes_of(value)) > 4096:
             raise invalid("MessageSystemAttributes", name, f"Only {TRACE} exists, a String of at most 4,096 bytes")
-    return values[TRACE].string_value if values else None
+    if values:
+        return values[TRACE].string_value
+    return text_of(header) if 0 < len(header) <= 4096 else None
 
 
 def headers_for(values: Mapping[str, Value], deduplication: str | None, trace: str | None) -> Headers:

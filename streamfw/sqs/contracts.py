@@ -12,6 +12,8 @@ from streamfw.contract import Contract
 from streamfw.message import Outgoing
 from streamfw.shared.reader import Reader
 
+from .budget import Budget
+
 GROUP: Final = "sqs"
 RETENTION: Final = 345_600  # seconds, for a new log
 
@@ -77,17 +79,17 @@ class StoredQueue(ABC):
     now: float
 
     @abstractmethod
-    async def save(self, keep: int | None = None, delay: int | None = None) -> bool:
-        """Store `definition`, a new retention, and a new delay for the messages that are delayed. Return False and
-        change nothing if the queue has changed since it was read."""
+    async def save(self, keep: int | None = None) -> bool:
+        """Store `definition` and a new retention. A FIFO queue's new delay also applies to the messages that wait for
+        its old one. Return False and change nothing if the queue has changed since it was read."""
 
     @abstractmethod
     async def append(self, messages: Sequence[Outgoing], tokens: Sequence[str | None] = ()) -> Sequence[Sent]:
         """Store messages durably and in order, except those whose token was used in the last five minutes."""
 
     @abstractmethod
-    async def open(self) -> Reader:
-        """Join the group of the queue."""
+    async def open(self, budget: Budget | None = None) -> Reader:
+        """Join the group of the queue. A task that reads large messages takes a share of `budget`."""
 
     @abstractmethod
     async def trim(self) -> None:
@@ -95,7 +97,7 @@ class StoredQueue(ABC):
 
     @abstractmethod
     async def purge(self) -> None:
-        """Delete the messages of the log, unless it has other groups."""
+        """Forget the tokens. Delete the messages of the log, unless it has other groups."""
 
     @abstractmethod
     async def delete(self) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from typing import Final, TypeAlias, TypeVar
 
 import msgspec
@@ -17,6 +18,7 @@ from streamfw.shared.contracts import Removed
 
 from . import managing, receiving, redrive, sending, shapes
 from .attributes import MIB
+from .budget import SMALL, Budget
 from .errors import SqsError, shown
 from .queues import Call, Queues
 from .signatures import Signature
@@ -28,6 +30,7 @@ Operation: TypeAlias = Callable[[Call, bytes], Awaitable[object]]
 
 LARGEST: Final = 7 * MIB  # JSON may need six bytes for one byte of a message
 _UPLOAD: Final = 60.0  # seconds
+_STALLED: Final = 20.0  # seconds in which a client has to read one part of a large answer
 _JSON: Final = b"application/x-amz-json-1.0"
 _OLD_CLIENT: Final = SqsError(
     "UnsupportedOperation",
@@ -77,8 +80,16 @@ class Endpoint:
         self._queues, self._movers, self._keys = queues, movers, keys
         # It is never reset, because successes on other queues would let each failure be logged.
         self._trouble = Trouble(log, "a request")
+        self._uploads = Budget()  # apart from that of receives, so that no task waits while it holds a share
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            await self._serve(scope, receive, send)
+        finally:
+            self._uploads.release()
+            self._queues.budget.release()
+
+    async def _serve(self, scope: Scope, receive: Receive, send: Send) -> None:
         headers: dict[bytes, bytes] = {}
         for name, value in scope["headers"]:
             headers[name] = headers[name] + b"," + value if name in headers else value
@@ -94,6 +105,7 @@ class Endpoint:
                 error = self._for_client(raised)
                 answer = {"__type": f"com.amazonaws.sqs#{error.kind}", "message": str(error)}
             body = msgspec.json.encode(answer)
+            del answer
         sent = [
             (b"content-type", kind),
             (b"content-length", b"%d" % len(body)),
@@ -103,7 +115,14 @@ class Endpoint:
             fault = "Sender" if error.status < 500 else "Receiver"
             sent.append((b"x-amzn-query-error", f"{error.code};{fault}".encode()))
         await send({"type": "http.response.start", "status": error.status if error else 200, "headers": sent})
-        await send({"type": "http.response.body", "body": body})
+        if len(body) <= SMALL:
+            await send({"type": "http.response.body", "body": body})
+            return
+        with suppress(TimeoutError):  # the connection is closed, and the messages return after their visibility timeout
+            for at in range(0, len(body), SMALL):  # each part waits until the one before has left the process
+                async with asyncio.timeout(_STALLED):
+                    part = body[at : at + SMALL]
+                    await send({"type": "http.response.body", "body": part, "more_body": at + SMALL < len(body)})
 
     def _for_client(self, error: Exception) -> SqsError:
         if isinstance(error, SqsError):
@@ -121,11 +140,11 @@ class Endpoint:
             raise SqsError("AccessDenied", "A server without sqs_credentials refuses requests from browsers.", 403)
         if (operation := OPERATIONS.get(target := headers[b"x-amz-target"])) is None:
             raise SqsError("InvalidAction", f"The action {shown(target.decode('latin-1'))} is not one of SQS.")
-        body = await _body(receive, int(headers.get(b"content-length", 0)))
+        body = await _body(receive, int(headers.get(b"content-length", 0)), self._uploads)
         if signature is not None:
             signature.verify(scope["raw_path"], scope["query_string"], body)
         origin = f"{scope['scheme']}://{headers.get(b'host', b'localhost').decode('latin-1')}"
-        call = Call(self._queues, origin, receive, self._movers.start)
+        call = Call(self._queues, origin, receive, self._movers.start, headers.get(b"x-amzn-trace-id", b""))
         try:
             return await operation(call, body)
         except (Removed, BrokerClosed):  # a queue was deleted, and may have been created again
@@ -133,7 +152,7 @@ class Endpoint:
             return await operation(call, body)
 
 
-async def _body(receive: Receive, announced: int) -> bytes:
+async def _body(receive: Receive, announced: int, budget: Budget) -> bytes:
     parts, size = [], 0
     try:
         async with asyncio.timeout(_UPLOAD):
@@ -146,6 +165,8 @@ async def _body(receive: Receive, announced: int) -> bytes:
                     break
                 if not event.get("more_body"):
                     return b"".join(parts)
+                if size - len(parts[-1]) <= SMALL < size:
+                    await budget.take(announced or LARGEST)
     except TimeoutError:
         raise SqsError("RequestTimeout", f"The body did not arrive within {_UPLOAD:g} seconds.", 408) from None
     text = f"The request is larger than {LARGEST} bytes. A message or batch has at most {MIB}."

@@ -53,8 +53,8 @@ async def _check_target(call: Call, name: str, fifo: bool, given: Mapping[str, s
     target = await call.queues.find(attributes.name_in("RedrivePolicy", arn), fresh=True)
     if target is None:
         raise invalid("RedrivePolicy", arn, "Dead letter target does not exist")
-    if target.fifo != fifo or target.name == name:
-        raise invalid("RedrivePolicy", arn, "The dead-letter queue must be another queue of the same type")
+    if target.fifo != fifo:
+        raise invalid("RedrivePolicy", arn, "The dead-letter queue must be of the same type")
     if not attributes.takes_letters(target.stored, name):
         raise invalid("RedrivePolicy", arn, "The RedriveAllowPolicy of the dead-letter queue excludes this queue")
 
@@ -141,10 +141,8 @@ async def set_queue_attributes(call: Call, request: shapes.SetAttributes) -> obj
     queue = await call.queues.at(request.queue_url, fresh=True)
     given = attributes.checked(request.attributes, queue.fifo)
     await _check_target(call, queue.name, queue.fifo, given)
-    # Otherwise new messages of a FIFO queue would pass those with the older, longer delay.
-    delay = int(given["DelaySeconds"]) if queue.fifo and "DelaySeconds" in given else None
     keep = int(given[KEEP]) if KEEP in given else None
-    await call.queues.change(queue.name, lambda stored: _set(stored, given), keep, delay)
+    await call.queues.change(queue.name, lambda stored: _set(stored, given), keep)
     return {}
 
 

@@ -21,6 +21,7 @@ from streamfw.shared.contracts import Removed
 from streamfw.shared.reader import Reader
 
 from .attributes import is_name
+from .budget import Budget
 from .contracts import Catalog, StoredQueue
 from .errors import missing, no_queue
 from .receipts import Handles
@@ -52,8 +53,8 @@ def name_of(url: str) -> str:
 class Queue:
     """An open queue. It joins its group only when that is needed, so a server that only sends holds no state."""
 
-    def __init__(self, stored: StoredQueue) -> None:
-        self.name, self.fifo = stored.name, stored.definition.fifo
+    def __init__(self, stored: StoredQueue, budget: Budget) -> None:
+        self.name, self.fifo, self.budget = stored.name, stored.definition.fifo, budget
         self.handles = Handles(stored.definition.secret)
         self.joined: Reader | None = None
         self.closed = False
@@ -85,7 +86,7 @@ class Queue:
         if self.joined is None:
             async with self._joining:
                 self.check_open()
-                self.joined = self.joined or await self.stored.open()
+                self.joined = self.joined or await self.stored.open(self.budget)
         return self.joined
 
     async def close(self) -> None:
@@ -101,7 +102,7 @@ class Queues:
 
     def __init__(self, catalog: Catalog, options: Options) -> None:
         self.catalog, self.options = catalog, options
-        self.stopping = False
+        self.stopping, self.budget = False, Budget()
         self._open: dict[str, Queue] = {}
         self._reads = Combined(self._read)
 
@@ -116,7 +117,7 @@ class Queues:
             return queue
         stored = (await self._reads([name]))[0] if is_name(name) else None
         if (queue := self._open.get(name)) is None:
-            return self._open.setdefault(name, Queue(stored)) if stored else None
+            return self._open.setdefault(name, Queue(stored, self.budget)) if stored else None
         lost_group = queue.joined is not None and isinstance(queue.joined.scanner.error, Removed)
         if stored is None or stored.definition.secret != queue.stored.definition.secret or lost_group:
             await self._open.pop(name).close()
@@ -130,14 +131,12 @@ class Queues:
             raise no_queue(name_of(url))
         return queue
 
-    async def change(
-        self, url: str, edit: Callable[[StoredQueue], None], keep: int | None = None, delay: int | None = None
-    ) -> StoredQueue:
+    async def change(self, url: str, edit: Callable[[StoredQueue], None], keep: int | None = None) -> StoredQueue:
         """Apply `edit` to the newest definition, and store the result. See `StoredQueue.save`."""
         name = name_of(url)
         while is_name(name) and (stored := await self.catalog.get(name)):
             edit(stored)
-            if await stored.save(keep, delay):
+            if await stored.save(keep):
                 await self.find(name, fresh=True)
                 return stored
         raise no_queue(name)
@@ -178,12 +177,14 @@ class Queues:
 
 
 class Call(msgspec.Struct):
-    """The context of a request. `origin`: scheme and host. `disconnected` returns when the client has gone."""
+    """The context of a request. `origin`: scheme and host. `disconnected` returns when the client has gone.
+    `trace`: its header ``X-Amzn-Trace-Id``."""
 
     queues: Queues
     origin: str
     disconnected: Callable[[], Awaitable[object]]
     start_mover: Callable[[str], None]
+    trace: bytes = b""
 
     def url(self, name: str) -> str:
         """Return the URL of a queue."""

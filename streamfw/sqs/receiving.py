@@ -33,13 +33,15 @@ async def receive_message(call: Call, request: Receive) -> object:
         contents.check_id("ReceiveRequestAttemptId", request.receive_request_attempt_id)
         claim = claim_for(request.receive_request_attempt_id)
     reader = await queue.reader()
-    target = await queues.find(queue.dead_letter) if queue.dead_letter else None  # without it, messages stay
+    # Without a dead-letter queue, messages stay. A copy into their own queue would restart their retention.
+    target = await queues.find(queue.dead_letter) if queue.dead_letter and queue.dead_letter != queue.name else None
     receiving = reader.receive(
         limit,
         lease,
         wait=0 if queues.stopping else wait,
         run=limit if queue.fifo else 0,
         greedy=queue.fifo,
+        returned=queue.fifo,
         claim=claim,
         attempts=queue.attempts if target else None,
         move=partial(bury, queue, target) if target else None,
@@ -110,7 +112,7 @@ def _facts(
         "SenderId": options.account,
         "SentTimestamp": extras.sent or int(one.timestamp * 1000),
         "ApproximateReceiveCount": extras.receives + one.attempt,
-        "ApproximateFirstReceiveTimestamp": int(one.first_claimed * 1000),
+        "ApproximateFirstReceiveTimestamp": extras.first_received or int(one.first_claimed * 1000),
         "MessageGroupId": one.key,
         "MessageDeduplicationId": queue.fifo and (extras.deduplication or one.message_id),
         "SequenceNumber": queue.fifo and round(one.timestamp * 1e6),

@@ -45,6 +45,8 @@ async def _copy(source: Queue, target: Queue, messages: Sequence[SharedDelivery]
     for one in messages:
         headers, old = unpack(one)
         extras = Extras(old.types, one.message_id if target.fifo else None, old.trace, source.name if dead else None)
+        if dead:
+            extras.first_received = old.first_received or int(one.first_claimed * 1000)
         if dead and not source.fifo:
             extras.sent, extras.receives = old.sent or int(one.timestamp * 1000), old.receives + one.attempt - 1
         copies.append(
@@ -64,6 +66,7 @@ async def _copy(source: Queue, target: Queue, messages: Sequence[SharedDelivery]
 async def bury(source: Queue, target: Queue, messages: Sequence[SharedDelivery]) -> None:
     """Store the dead letters of exhausted messages."""
     await _copy(source, target, messages, dead=True)
+    source.budget.release()  # the receive may go on to wait
 
 
 async def _resource(queues: Queues, parameter: str, arn: str) -> Queue:
@@ -155,7 +158,7 @@ class Movers:
     async def _run(self, name: str) -> None:
         move = None
         try:
-            with suppress(_NotOurs, SqsError):  # the latter: its queue was deleted
+            with suppress(_NotOurs, SqsError):  # the latter: its queue was deleted, or `resume` has to try again
                 while True:
                     try:
                         move = (await self._queues.change(name, partial(self._note, move))).definition.moves[0]
@@ -166,6 +169,7 @@ class Movers:
                         self._trouble.failed(error)
                         await asyncio.sleep(1.0)
         finally:
+            self._queues.budget.release()
             del self._tasks[name]
 
     def _note(self, progress: Move | None, stored: StoredQueue) -> None:
@@ -204,6 +208,7 @@ class Movers:
             return
         finally:
             move.moved += done
+            self._queues.budget.release()
             reader.release([one.receipt for one in batch[done:]])
         if move.moved >= move.total or not (batch or (await reader.status()).waiting):
             move.status = "COMPLETED"

@@ -20,7 +20,7 @@ async def send_message(call: Call, request: Send) -> object:
     queue = await call.queues.at(request.queue_url)
     if queue.fifo and request.message_group_id is None:
         raise missing("MessageGroupId")
-    return single_answer(await _send(queue, [request], [_size(request)]))
+    return single_answer(await _send(queue, [request], [_size(request)], call.trace))
 
 
 async def send_message_batch(call: Call, request: SendBatch) -> object:
@@ -29,7 +29,7 @@ async def send_message_batch(call: Call, request: SendBatch) -> object:
     sizes = list(map(_size, request.entries))
     if sum(sizes) > MIB:
         raise SqsError("BatchRequestTooLong", f"A batch has at most {MIB} bytes. You have sent {sum(sizes)}.")
-    return batch_answer(request.entries, await _send(queue, request.entries, sizes))
+    return batch_answer(request.entries, await _send(queue, request.entries, sizes, call.trace))
 
 
 def _size(entry: Send) -> int:
@@ -37,13 +37,13 @@ def _size(entry: Send) -> int:
     return len(entry.message_body.encode()) + (contents.attributes_size(values) if values else 0)
 
 
-async def _send(queue: Queue, entries: Sequence[Send], sizes: Sequence[int]) -> list[Result]:
+async def _send(queue: Queue, entries: Sequence[Send], sizes: Sequence[int], trace: bytes) -> list[Result]:
     results: list[Result] = []
     messages, tokens, answers = [], [], []
     for entry, size in zip(entries, sizes, strict=True):
         token = _token(queue, entry) if queue.fifo else None  # its errors fail the whole batch
         try:
-            message, answer = _prepare(queue, entry, size)
+            message, answer = _prepare(queue, entry, size, trace)
         except SqsError as error:
             results.append(error)
             continue
@@ -73,7 +73,7 @@ def _token(queue: Queue, entry: Send) -> str:
     return f"{entry.message_group_id if queue.by_group else ''} {entry.message_deduplication_id}"
 
 
-def _prepare(queue: Queue, entry: Send, size: int) -> tuple[Outgoing, dict[str, str]]:
+def _prepare(queue: Queue, entry: Send, size: int, trace: bytes) -> tuple[Outgoing, dict[str, str]]:
     """Check an entry. Return its message and its digests."""
     if size > queue.largest:
         text = f"Message must be shorter than {queue.largest} bytes. With its attributes, it has {size}."
@@ -96,8 +96,8 @@ def _prepare(queue: Queue, entry: Send, size: int) -> tuple[Outgoing, dict[str, 
     if values:
         contents.check_attributes(values)
         answer["MD5OfMessageAttributes"] = contents.attributes_digest(values)
-    if values or system or once:
-        message.headers = contents.headers_for(values or {}, once, contents.trace_in(system or {}))
+    if values or system or once or trace:
+        message.headers = contents.headers_for(values or {}, once, contents.trace_in(system or {}, trace))
     if system:
         answer["MD5OfMessageSystemAttributes"] = contents.attributes_digest(system)
     return message, answer

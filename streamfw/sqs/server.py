@@ -9,7 +9,7 @@ import logging
 import re
 import signal
 import socket
-from collections.abc import Awaitable, Callable, Generator, Mapping
+from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
 from contextlib import AsyncExitStack, contextmanager
 from typing import Final, cast
 
@@ -21,6 +21,7 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from streamfw.broker import Broker
 from streamfw.brokerkit.cancellation import ended
+from streamfw.brokerkit.combining import Combined
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerError, CommandError
 
@@ -33,6 +34,7 @@ log = logging.getLogger("streamfw.sqs")
 
 _HEAD: Final = 65_536  # bytes of a request before its body
 _KEEP_ALIVE: Final = 120  # seconds; clients and load balancers should close an idle connection first
+_PROBE: Final = 3.0  # seconds that the health check waits for the database
 
 
 def require_loopback(option: str, host: str) -> None:
@@ -151,13 +153,22 @@ async def _repeat(work: Callable[[], Awaitable[None]], seconds: float, what: str
 def _router(queues: Queues, endpoint: Endpoint) -> Router:
     trouble = Trouble(log, "the health check")
 
+    async def look(callers: Sequence[None]) -> Sequence[None]:
+        await queues.catalog.names(limit=1)
+        return callers
+
+    probe = Combined(look)  # a frozen database holds one statement, and no caller waits for its cancellation
+
     async def live(request: Request) -> JSONResponse:
         return JSONResponse({"ok": True})
 
     async def ready(request: Request) -> JSONResponse:
         try:
-            await queues.catalog.names(limit=1)
+            async with asyncio.timeout(_PROBE):
+                await probe([None])
             problem = queues.problem
+        except TimeoutError:
+            problem = f"the database has not answered for {_PROBE:g} s"
         except BrokerError as error:
             problem = str(error)
         trouble.failed(problem) if problem else trouble.worked()  # the caller has no key, so only the log says why

@@ -133,6 +133,11 @@ def _has_too_many_values(body: bytes) -> bool:
     return sum(map(b"".join(parts[::2]).count, b",[{")) > _VALUES  # the even parts are outside of strings
 
 
+def _without_nulls(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    """In the protocols of AWS, a null stands for an absent field."""
+    return {name: value for name, value in pairs if value is not None}
+
+
 def decode(body: bytes, shape: type[T]) -> T:
     """Return a request, or raise `SqsError`."""
     if len(body) > _VALUES and _has_too_many_values(body):
@@ -140,11 +145,9 @@ def decode(body: bytes, shape: type[T]) -> T:
     try:
         try:
             return msgspec.json.decode(body or b"{}", type=shape)
-        except msgspec.ValidationError:
-            raise
         except msgspec.DecodeError:
             # msgspec refuses lone surrogates. As another forbidden character, they fail only their entry of a batch.
-            text = json.dumps(json.loads(body), ensure_ascii=False)
+            text = json.dumps(json.loads(body or b"{}", object_pairs_hook=_without_nulls), ensure_ascii=False)
             return msgspec.json.decode(re.sub("[\ud800-\udfff]", "\uffff", text), type=shape)
     except msgspec.ValidationError as error:
         if absent := re.match(r"Object missing required field `(\w+)`", str(error)):

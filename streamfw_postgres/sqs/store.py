@@ -11,6 +11,8 @@ import msgspec
 from streamfw.message import Outgoing
 from streamfw.shared.contracts import Removed
 from streamfw.shared.reader import Reader
+from streamfw.sqs.budget import Budget
+from streamfw.sqs.contents import EXTRAS
 from streamfw.sqs.contracts import GROUP, RETENTION, Catalog, Definition, Sent, SqsStore, StoredQueue
 from streamfw_postgres.log.options import Log
 from streamfw_postgres.log.reading import OpenLog
@@ -35,23 +37,31 @@ class PostgresQueue(StoredQueue):
             table = host.log_tables[self.name] = LogTable(host, number, self.name, partitions, intake)
         self._host, self._table = host, table
 
-    async def save(self, keep: int | None = None, delay: int | None = None) -> bool:
-        new = self.definition
+    async def save(self, keep: int | None = None) -> bool:
+        old, new = msgspec.json.decode(self._text, type=Definition), self.definition
         text = msgspec.json.encode(new).decode()
-        saved = await self._table.fetch(tables.SAVE, self._text, text, new.redrive[0], new.moving, keep, delay)
-        if delay is not None:
+        # Otherwise new messages of a FIFO queue would pass those with the older, longer delay.
+        delays = [int(one.attributes["DelaySeconds"]) for one in (old, new) if one.fifo]
+        change = delays if len(set(delays)) == 2 else None
+        if keep is not None and keep > self.keep:  # a longer retention must not revive messages
+            await self.trim()
+        values = self._text, text, new.redrive[0], new.moving, keep, change, EXTRAS.encode()
+        saved = await self._table.fetch(tables.SAVE, *values)
+        if keep is not None and keep < self.keep:  # otherwise receives would pass over them one by one
+            await self.trim()
+        if change:
             self._host.available(self.name)
         return bool(saved)
 
     async def append(self, messages: Sequence[Outgoing], tokens: Sequence[str | None] = ()) -> Sequence[Sent]:
         return await self._table.append(messages, tokens)
 
-    async def open(self) -> Reader:
+    async def open(self, budget: Budget | None = None) -> Reader:
         await self.trim()
         if not (rows := await self._table.fetch(tables.JOIN, GROUP, self.created)):
             raise Removed(f"Postgres: queue {self.name!r} was deleted")
         journal = PostgresJournal(self._host, rows[0][0], GROUP)
-        return await Reader.join(QueueLog(self._table, self._start or "earliest"), journal, GROUP)
+        return await Reader.join(QueueLog(self._table, self._start or "earliest", budget or Budget()), journal, GROUP)
 
     async def trim(self) -> None:
         await self._table.trim()
@@ -59,6 +69,7 @@ class PostgresQueue(StoredQueue):
     async def purge(self) -> None:
         if not await self._table.fetch(tables.OTHER_GROUPS, GROUP):
             await self._table.purge()
+        await self._table.fetch(tables.FORGET_TOKENS)
 
     async def delete(self) -> None:
         log_stays = bool(await self._table.fetch(tables.OTHER_GROUPS, GROUP))

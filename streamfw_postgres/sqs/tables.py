@@ -43,20 +43,25 @@ with made as (
   insert into {schema}.sqs_queue as q (log, name, definition, dead_letter) values ($1, $2, $3, $4)
   on conflict (name) do update
   set log = $1, definition = $3, dead_letter = $4, moving = false, created_at = now(), start = now()
-  where q.log is null returning log)
+  where q.log is null returning log),
+tokens as (delete from {schema}.log_once where log = (select log from made))
 update {schema}.log set keep = $5 where id = (select log from made) and $5::float8 is not null"""
 
-# $1 log, $2 old and $3 new definition, $4 dead-letter queue, $5 moving, $6 retention, $7 delay.
+# $1 log, $2 old and $3 new definition, $4 dead-letter queue, $5 moving, $6 retention, $7 old and new delay,
+# $8 a header of all that SQS sends to a FIFO queue. Messages of other publishers keep their own delay.
 SAVE: Final = """
 with saved as (
   update {schema}.sqs_queue set definition = $3, dead_letter = $4, moving = $5
   where log = (select id from {schema}.log_locked($1)) and definition = $2 returning log),
 kept as (update {schema}.log set keep = $6 where id = (select log from saved) and $6::float8 is not null),
 delayed as (
-  update {schema}.message set run_at = created_at + $7::float8 * interval '1 s'
-  where $7::float8 is not null and run_at is not null
+  update {schema}.message set run_at = created_at + ($7::int[])[2] * interval '1 s'
+  where $7::int[] is not null and run_at is not null and run_at = created_at + ($7::int[])[1] * interval '1 s'
+    and position($8::bytea in headers) > 0
     and consumer = (select l.intake from {schema}.log l join saved on l.id = saved.log))
 select from saved"""
+
+FORGET_TOKENS: Final = "delete from {schema}.log_once where log = (select id from {schema}.log_locked($1))"
 
 OTHER_GROUPS: Final = "select from {schema}.journal where log = 'log:' || $1::int and grp <> $2 limit 1"
 

@@ -2,6 +2,7 @@
 
 import hashlib
 import time
+from concurrent.futures import FIRST_COMPLETED, wait
 from contextlib import closing
 
 import pytest
@@ -22,6 +23,7 @@ def test_a_message_keeps_its_body_and_attributes(server, other):
     values = {
         "size": text("42", "Number.int"),
         "a.b": text("ä"),
+        "øßä.1": text("x"),
         "a.c": {"DataType": "Binary", "BinaryValue": b"\0\xff"},
     }
     sent = queue.send_message(
@@ -48,7 +50,7 @@ def test_a_bad_entry_fails_alone(server):
     queue = server.queue(MaximumMessageSize=1024)
     values = [text(""), text("\0"), text("x", "Text"), text("x", "Binary"), {"StringValue": "x"}, text("x" * 1020)]
     values += [text(number, "Number") for number in ("x", "NaN", "1e127", "1" * 39)]
-    attributes = [{name: text("x")} for name in ("", "aws.x", "Amazon.x", ".a", "a.", "a..b", "ä", "n" * 257)]
+    attributes = [{name: text("x")} for name in ("", "aws.x", "Amazon.x", ".a", "a.", "a..b", "§", "n" * 257)]
     attributes.append({"streamfw-only-for": text("x")})
     attributes += [{"a": value} for value in values] + [{f"a{n}": text("x") for n in range(11)}]
     cases = [
@@ -196,6 +198,47 @@ def test_a_shorter_delay_keeps_fifo_order(server):
     queue.set_queue_attributes(Attributes={"DelaySeconds": "0"})
     queue.send("3", MessageGroupId="a")
     assert bodies(queue.receive()) == ["1", "2", "3"]
+
+
+def test_a_message_returns_before_the_later_ones_of_its_group(server, other, threads):
+    queue = server.queue(fifo=True)
+    queue.send("a1", "a2", "a3", "a4", MessageGroupId="a")
+    queue.send("b1", MessageGroupId="b")
+    a1, a2, a3 = queue.receive(3)
+    queue.hide(a1, 0)
+    b1, again = queue.on(other).receive()
+    assert (bodies([b1, again]), again["Attributes"]["ApproximateReceiveCount"]) == (["b1", "a1"], "2")
+    with refused(INVALID, "expired"):
+        queue.delete(a1)
+    queue.hide(a2, 0)
+    assert queue.receive() == [], "an earlier one is in flight"
+    polls = [threads.submit(queue.on(one).poll) for one in (server, other)]
+    queue.hide(again, 1)
+    first, *_ = wait(polls, return_when=FIRST_COMPLETED).done
+    assert bodies(first.result()) == ["a1", "a2"]
+    queue.delete(*first.result(), a3)
+    assert sorted(bodies(poll.result()) for poll in polls) == [["a1", "a2"], ["a4"]]
+
+
+@pytest.mark.parametrize("batch", [False, True])
+def test_a_trace_continues(server, batch):
+    queue, own = server.queue(), {"MessageSystemAttributes": {"AWSTraceHeader": text("Root=own")}}
+    with closing(client(server.url)) as sqs:
+        sqs.meta.events.register("before-send", lambda request, **_: request.headers.update({"X-Amzn-Trace-Id": "R=1"}))
+        for entry in {"MessageBody": "x"}, {"MessageBody": "x", **own}:
+            if batch:
+                sqs.send_message_batch(QueueUrl=queue.url, Entries=entries([entry]))
+            else:
+                sqs.send_message(QueueUrl=queue.url, **entry)
+    assert [one["Attributes"]["AWSTraceHeader"] for one in queue.receive()] == ["R=1", "Root=own"]
+
+
+def test_a_purge_ends_deduplication(server):
+    queue = server.queue(fifo=True)
+    queue.send("x", MessageGroupId="a")
+    queue.purge_queue()
+    queue.send("x", MessageGroupId="a")
+    assert bodies(queue.receive()) == ["x"]
 
 
 def test_a_receive_can_be_repeated_on_another_server(server, other):

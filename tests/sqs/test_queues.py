@@ -20,7 +20,7 @@ def test_every_operation_and_attribute_of_the_model_exists(server):
 def test_create_change_and_delete(server, other):
     sqs, queue = server.sqs, server.queue(name="life")
     assert queue.url == f"{server.url}/000000000000/life" == sqs.get_queue_url(QueueName="life")["QueueUrl"]
-    assert server.queue(name="life", MessageRetentionPeriod=345600, FifoQueue=False).url == queue.url
+    assert server.queue(name="life", MessageRetentionPeriod=345600).url == queue.url
     with refused("QueueAlreadyExists", "DelaySeconds"):
         server.queue(name="life", DelaySeconds=1)
     changes = {"MessageRetentionPeriod": "600", "VisibilityTimeout": "700", "KmsMasterKeyId": "alias/x"}
@@ -63,8 +63,13 @@ def test_wrong_names_and_attributes(server):
                 server.queue(**{name: value})
             with refused(code, name):
                 queue.set_queue_attributes(Attributes={"MaximumMessageSize": "2000", name: value})
+    with refused("InvalidAttributeName", "FifoQueue"):
+        server.queue(FifoQueue=False)
+    for value in "true", "false":
+        with refused("InvalidAttributeName", "FifoQueue"):
+            queue.set_queue_attributes(Attributes={"FifoQueue": value})
     with refused("InvalidAttributeValue"):
-        queue.set_queue_attributes(Attributes={"FifoQueue": "true"})
+        server.queue(fifo=True).set_queue_attributes(Attributes={"FifoQueue": "false"})
     with refused("InvalidAttributeValue"):
         server.queue(fifo=True, FifoThroughputLimit="perMessageGroupId")
     with refused("InvalidAttributeName"):

@@ -42,6 +42,7 @@ def test_there_and_back(server, other, fifo):
         if fifo
         else {"ApproximateReceiveCount": "3", "SentTimestamp": poison["Attributes"]["SentTimestamp"]}
     )
+    facts["ApproximateFirstReceiveTimestamp"] = poison["Attributes"]["ApproximateFirstReceiveTimestamp"]
     assert letter["Attributes"].items() >= (facts | {"DeadLetterQueueSourceArn": queue.arn}).items()
     other.sqs.start_message_move_task(SourceArn=dead.arn)
     assert (ended(dead), dead.counts()) == (("COMPLETED", 1), (0, 0, 0))
@@ -60,6 +61,14 @@ def test_messages_stay_without_their_dead_letter_queue(server):
         server.queue(RedrivePolicy=policy(dead))
     queue.set_queue_attributes(Attributes={"RedrivePolicy": ""})
     assert "RedrivePolicy" not in queue.attributes()
+
+
+def test_a_queue_may_be_its_own_dead_letter_queue(server):
+    queue = server.queue(RedriveAllowPolicy='{"redrivePermission": "allowAll", "sourceQueueArns": null}')
+    queue.set_queue_attributes(Attributes={"RedrivePolicy": policy(queue)})
+    queue.send("x")
+    counts = [one["Attributes"]["ApproximateReceiveCount"] for _ in "123" for one in queue.receive(VisibilityTimeout=0)]
+    assert counts == ["1", "2", "3"]
 
 
 def test_wrong_targets(server):

@@ -81,6 +81,7 @@ def test_malformed_and_oversized_requests_on_postgres_15(database15, tmp_path):
         for operation, body, status, code in (
             ("Nothing", b"{}", 400, "InvalidAction"),
             ("CreateQueue", b"", 400, "MissingParameter"),
+            ("CreateQueue", b'{"QueueName": null, "tags": null}', 400, "MissingParameter"),
             ("CreateQueue", b'{"QueueName": 1}', 400, "InvalidParameterValue"),
             ("CreateQueue", b'{"QueueName": "\xff"}', 400, "SerializationException"),
             (
@@ -122,6 +123,12 @@ def test_an_outage_of_the_database(own_postgres, tmp_path):
         queue = server.queue()
         queue.send("a", "b")
         (a,) = queue.receive(1)
+        own_postgres.freeze()
+        try:
+            assert http.get("/health/ready").status_code == 503
+        finally:
+            own_postgres.thaw()
+        assert "has not answered" in server.log.read_text()
         own_postgres.stop()
         for call in queue.receive, queue.poll, lambda: queue.send("c"), lambda: queue.delete(a), server.queue:
             with refused("ServiceUnavailable", status=503):

@@ -35,6 +35,16 @@ async def test_from_boto3_to_a_subscriber_and_back(server, store):
     assert binary["MessageAttributes"]["raw"] == {"DataType": "Binary", "BinaryValue": b"\xfe"}
 
 
+async def test_a_publisher_keeps_its_own_delay(server, store):
+    queue = server.queue(fifo=True)
+    async with (app := App(brokers={"default": store.dsn})).running():
+        for delay in 900, 3600:
+            await app.publish(queue.name, 1, key="g", delay=delay)
+    for delay in "0", "900", "0":
+        queue.set_queue_attributes(Attributes={"DelaySeconds": delay})
+        assert (queue.receive(), queue.counts()) == ([], (0, 0, 2))
+
+
 async def test_another_group_loses_nothing_to_sqs_clients(other, store):
     seen = []
 
