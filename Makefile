@@ -8,7 +8,7 @@ WORKERS ?= 5
 # Tests start hundreds of interpreters, and each would compile all sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo quick test newest lowest soak lint bench docs clean
+.PHONY: demo quick test newest lowest fuzz soak lint bench docs clean
 
 .venv/.%: pyproject.toml scripts/setup
 	scripts/setup $*
@@ -49,6 +49,7 @@ newest:
 	scripts/other-venv newest
 	.cache/newest/bin/python -m pytest -n 3 $(NO_SITE) --quick tests/unit tests/conformance/test_memory.py $(ARGS)
 	.cache/newest/bin/python -m pytest -n 3 tests/sqlite tests/conformance/test_sqlite.py tests/faults/test_sqlite_faults.py $(ARGS)
+	.cache/newest/bin/python -m pytest -n 3 tests/own_tables -k 'not mysql and not postgres' $(ARGS)
 	@echo "passed on $$(.cache/newest/bin/python --version)"
 
 # The tests of `make test` on the lowest versions that pyproject.toml allows.
@@ -56,11 +57,16 @@ lowest: .venv/.test
 	scripts/other-venv lowest
 	.cache/lowest/bin/python -m pytest -n $(WORKERS) --dist loadgroup $(NO_SITE) $(ARGS)
 
+# Ten minutes for each of our parsers. ARGS='--seconds 20 --only journal' is shorter.
+fuzz: .venv/.test .venv/.fuzz
+	$(PY) -m tests.fuzz $(ARGS)
+
 # The full fault suites, which resume where they were stopped and write docs/reliability/results.json. Then the tests
-# that are marked `soak`, and `make lowest`, unless ARGS has --only.
+# that are marked `soak`, `make fuzz` and `make lowest`, unless ARGS has --only.
 soak: .venv/.test
 	$(PY) -m tests.faults.soak $(ARGS)
 	$(if $(filter --only%,$(ARGS)),,$(PY) -m pytest -n 2 --dist loadgroup --soak -m soak)
+	$(if $(filter --only%,$(ARGS)),,$(MAKE) fuzz ARGS=)
 	$(if $(filter --only%,$(ARGS)),,$(MAKE) lowest ARGS=)
 
 lint: .venv/.test

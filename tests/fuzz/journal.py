@@ -1,0 +1,56 @@
+"""A snapshot and the rows behind it. They get right checksums, which would otherwise refuse every change."""
+
+import asyncio
+from contextlib import suppress
+
+import msgspec
+
+from streamfw.errors import BrokerRefused
+from streamfw.shared import snapshots
+from streamfw.shared.contracts import Tail
+from streamfw.shared.replica import Replica
+from streamfw.shared.requests import opened, sealed
+
+DOCUMENT = msgspec.msgpack
+
+
+def seeds():
+    from tests.unit.shared.test_machine import Trial
+
+    for seed in range(40):
+        trial = Trial(seed)
+        trial.play(seed)
+        first, done = snapshots.dump(trial.machine), len(trial.rows)
+        trial.play(8) if seed % 2 else [step() for step in (trial.claim, trial.extend, trial.give_back, trial.finish)]
+        rows = [(at, msgspec.Raw(opened(row))) for at, row in trial.rows[done:]]
+        yield b"\n\n" + DOCUMENT.encode((msgspec.Raw(opened(first)), rows))
+
+
+class Stored:
+    """The reading half of a `Journal`."""
+
+    def __init__(self, snapshot, rows):
+        self._snapshot, self._tail = snapshot, Tail([at for at, _ in rows], [row for _, row in rows], 0)
+
+    async def snapshots(self):
+        return [(0, 0, self._snapshot)]
+
+    async def exchange(self, seen, stamp, row):
+        return self._tail
+
+
+def parse(data):
+    try:
+        snapshot, rows = DOCUMENT.decode(data[2:], type=tuple[msgspec.Raw, list[tuple[int, msgspec.Raw]]])
+        stored = Stored(sealed(bytes(snapshot)), [(at % 2**52, sealed(bytes(row))) for at, row in rows])
+    except (ValueError, RecursionError):
+        stored = Stored(data, []) if len(data) % 2 else Stored(b"", [(0, sealed(data))])
+    asyncio.run(_load(stored))
+
+
+async def _load(stored):
+    replica = Replica(stored, "a group")
+    with suppress(BrokerRefused):
+        await replica.load()
+        replica.machine.next_due(), replica.machine.unfinished()
+        snapshots.dump(replica.machine)

@@ -1,0 +1,95 @@
+"""Requests to the SQS endpoint. The head has their headers. The store accepts sends, and is away for receives."""
+
+import asyncio
+import time
+
+import msgspec
+
+from streamfw.errors import BrokerUnavailable
+from streamfw.sqs import attributes, contents
+from streamfw.sqs.contracts import Catalog, Definition, StoredQueue
+from streamfw.sqs.endpoint import Endpoint
+from streamfw.sqs.errors import SqsError
+from streamfw.sqs.queues import Options, Queues
+from streamfw.sqs.redrive import Movers
+from streamfw_postgres.log.table import Appended
+from streamfw_postgres.publish.encoding import prepared
+
+from .inputs import recorded
+
+DOCUMENT = msgspec.json
+
+
+def seeds():
+    return recorded("sqs")
+
+
+class AnyQueue(StoredQueue):
+    def __init__(self, name, definition):
+        self.name, self.definition, self.keep = name, definition, 600
+        self.created = self.now = time.time()
+
+    async def save(self, keep=None):
+        self.definition = msgspec.json.decode(msgspec.json.encode(self.definition), type=Definition)
+        return True
+
+    async def append(self, messages, tokens=()):
+        for message in messages:
+            if error := prepared(message, 1 << 24)[0]:
+                raise error
+            message.headers.raw(contents.EXTRAS), contents.selected(message.headers, {}, ["All"])
+        return [Appended(message.message_id, 1) for message in messages]
+
+    async def open(self, *_):
+        raise BrokerUnavailable("away")
+
+    async def trim(self):
+        pass
+
+    purge = delete = trim
+
+
+class AnyCatalog(Catalog):
+    """Has every queue, except the first one that a creation asks for."""
+
+    def __init__(self, creating):
+        self._creating, self._queues = creating, {}
+
+    async def get(self, name):
+        if self._creating:
+            self._creating = False
+            return None
+        fifo = attributes.FIFO_DEFAULTS | {"ContentBasedDeduplication": "true"} if name.endswith(".fifo") else {}
+        return self._queues.setdefault(name, AnyQueue(name, Definition(b"secret", attributes.DEFAULTS | fifo, {})))
+
+    async def create(self, name, definition, keep, cooldown):
+        self._queues[name] = AnyQueue(name, definition)
+
+    async def names(self, *_, **__):
+        return ["a", "b"]
+
+
+class Strict(Endpoint):
+    def _for_client(self, error):
+        if not isinstance(error, SqsError | BrokerUnavailable):
+            raise error
+        return super()._for_client(error)
+
+
+def parse(data):
+    asyncio.run(_answer(*data.partition(b"\n\n")[::2]))
+
+
+async def _answer(head, body):
+    async def receive():
+        return {"type": "http.request", "body": body}
+
+    async def send(event):
+        pass
+
+    # The HTTP parser checks the length.
+    headers = [line.partition(b":")[::2] for line in head.split(b"\n") if not line.startswith(b"content-length")]
+    scope = {"method": "POST", "scheme": "http", "headers": headers, "raw_path": b"/", "query_string": b""}
+    for keys in {}, {b"dummy": b"secret"}:
+        queues = Queues(AnyCatalog(b"CreateQueue" in head), Options())
+        await Strict(queues, Movers(queues), keys)(scope, receive, send)
