@@ -29,6 +29,8 @@ class Delivery(Message, gc=False, kw_only=True):
       at the headers.
     - `local_id`: the source has made the id for logs and commands, and a later message may have it too. An inbox treats
       the message as one without an id.
+    - `timed_id`: the id is a position that another message can have after the server was restored. The inbox then also
+      compares `timestamp`.
     - `last_error`: why it is retried, as one bounded line without passwords, for a source that can store it. The
       runtime sets it before a `Retry` is settled or noted. Empty if the handler asked for the retry.
     """
@@ -39,6 +41,7 @@ class Delivery(Message, gc=False, kw_only=True):
     bundle: Hashable | None = None
     may_ask: bool = True
     local_id: bool = False
+    timed_id: bool = False
     last_error: str = ""
 
     def stored_body(self) -> Any:

@@ -3,6 +3,9 @@
 An id that a broker makes from a position returns when the topic or stream is created again. Such a message is known by
 its id, time and content. A copy of it, such as a requeued dead letter, has the id and the content but another time.
 
+A position in a database's log returns after a restore. Such a message is known by its id and time. Its mark also has
+the plain tag, which is all that an earlier release writes and reads.
+
 The tags are stored, so their recipe must never change.
 """
 
@@ -28,7 +31,11 @@ class Scope:
         """Return the id under which `message` is marked."""
         mark = MarkId(identity)
         mark.tag = self._tag
-        if identity == message.message_id and identity.rpartition("-")[2].isdigit() and isinstance(message.body, bytes):
+        is_id = identity == message.message_id
+        if is_id and isinstance(message, Delivery) and message.timed_id:
+            mark.content = mark.copy_of = self._tag
+            mark.tag ^= round(message.timestamp * 10**6) * 2 + 1
+        elif is_id and identity.rpartition("-")[2].isdigit() and isinstance(message.body, bytes):
             content = _tag(self._tag, message.key, body=message.body)
             if (isinstance(message, Delivery) and message.id_is_position()) or _id_is_origin(message):
                 tag = content if _id_is_origin(message) else _tag(content, float(message.timestamp))

@@ -18,8 +18,9 @@ class MarkId(str):
     """A message id with the facts that tell its uses apart. Its text is unique among the messages of one subscriber.
 
     A store has one mark per consumer and `message_id`, with a set of tags. Marking adds `tag` and `content`. A message
-    is handled if the mark has its `tag` or its `copy_of`. A mark without tags is from an earlier release, and counts
-    for every message, except one that was `published` later. `keep`: seconds until the mark may be removed.
+    is handled if the mark has its `tag` or its `copy_of`. For a message with `content`, `copy_of` has to be the mark's
+    only tag. A mark without tags is from an earlier release, and counts for every message, except one that was
+    `published` later. `keep`: seconds until the mark may be removed.
     """
 
     message_id: str
@@ -28,6 +29,10 @@ class MarkId(str):
     copy_of: int | None = None
     published: float = 0.0
     keep: float | None = None
+
+    def is_covered(self, tags: Collection[int]) -> bool:
+        """Return whether a mark with these distinct tags says that the message is handled."""
+        return self.tag in tags or (self.copy_of in tags and (self.content is None or len(tags) == 1))
 
     @classmethod
     def of(cls, identity: str) -> MarkId:

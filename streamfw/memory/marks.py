@@ -44,7 +44,7 @@ class MemoryMarks(Marks):
 
     def _handled(self, consumer: str, one: MarkId) -> bool:
         mark = self._marks.get((consumer, one.message_id))
-        return mark is not None and (one.tag in mark.tags or one.copy_of in mark.tags)
+        return mark is not None and one.is_covered(mark.tags)
 
     def _mark(self, consumer: str, ids: Sequence[str]) -> None:
         for one in map(MarkId.of, ids):

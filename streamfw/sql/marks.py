@@ -26,7 +26,7 @@ class _Mark(msgspec.Struct):
     owned_until: int | None
 
     def covers(self, one: MarkId) -> bool:
-        return str(one.tag) in self.tags or str(one.copy_of) in self.tags
+        return one.is_covered([int(tag) for tag in self.tags])
 
 
 def _key(identity: str) -> bytes:

@@ -52,7 +52,8 @@ with wanted as materialized (
 # and plans each call, which costs several times as much as running it.
 _WANTED_UNSEEN = re.sub(r"\$\d::\w+\[]", r"(select \g<0>)", _WANTED)
 # The rule of `MarkId`, for the mark x and the message w. The publisher's clock may be a second ahead.
-_HANDLED = """coalesce(x.tags && array[w.tag, w.copy_of], x.owner is null
+_HANDLED = """coalesce(x.tags && array[w.tag, case when w.content is null or x.tags <@ array[w.copy_of]
+  then w.copy_of end], x.owner is null
   and w.published - 1 not between date_part('epoch', x.marked_at) and date_part('epoch', clock_timestamp()))"""
 _SAME = "x.consumer = w.c and x.message_id = w.i"
 # The limit keeps it a look-up by key, also in a plan from the time when the table was empty.
