@@ -10,6 +10,10 @@ Theory of operation
     follower that loses a claim pauses for a random time, which grows with the load of the store, and asks anew.
 
     Only a stored mark lets a message pass unhandled. So a wrong guess costs time, and never a message.
+
+    A dead letter or a dropped message gets a mark too, or each other process would try it again. The source asks for
+    that mark after the dead letter is stored. Later messages of its lane wait for it, so that no process handles it
+    after them.
 """
 
 from __future__ import annotations
@@ -25,6 +29,7 @@ from typing import Final, TypeAlias
 
 from streamfw.broker import Subscription
 from streamfw.contract import Contract
+from streamfw.delivery import Delivery
 from streamfw.errors import BrokerError
 from streamfw.message import Message
 
@@ -53,6 +58,11 @@ class Followable(Contract):
     def waiting_from(self, message: Message) -> Iterable[Message]:
         """Return the unsettled messages from this one on, also those that were not fetched yet."""
 
+    def before_settling(self, message: Message, mark: Callable[[], Awaitable[bool]]) -> bool:
+        """Return True if this is a message of the source that other processes get too. Then it is only settled after
+        `mark` has returned True."""
+        return False
+
 
 class Follower:
     """One subscriber of an inbox. `identify`: returns the id of a message's mark. `patience`: seconds that a worker may
@@ -66,6 +76,8 @@ class Follower:
         self._answers: dict[_Key, tuple[float | None, float]] = {}  # see `Marks.taken`, and until when that is used
         self._asking = asyncio.Lock()
         self._not_before = 0.0
+        self.unmarked: dict[str, Delivery] = {}
+        """Messages that have ended without a success, until they have their mark."""
 
     def _followable(self) -> Followable | None:
         """Return the source if it can follow. An app that runs again has a new one."""
@@ -73,6 +85,7 @@ class Follower:
         if source is not self._seen:
             self._seen, self._source = source, source if isinstance(source, Followable) else None
             self._lost, self._answers, self._asking = 0, {}, asyncio.Lock()
+            self.unmarked.clear()
         return self._source
 
     def note(self, won: int, lost: int) -> None:
@@ -81,6 +94,31 @@ class Follower:
             followed, self._lost = self._lost >= _FOLLOWS, 0 if won else self._lost + lost
             if followed != (self._lost >= _FOLLOWS):
                 source.follow(not followed)
+
+    def ended(self, message: Message, write: Callable[[str], Awaitable[bool]]) -> None:
+        """Note a dead letter or a dropped message, of any subscriber. `write`: marks it, unless another process is at
+        work on it."""
+        source = self._followable()
+        if source is None or not isinstance(message, Delivery):
+            return
+
+        async def mark() -> bool:
+            identity = None
+            with suppress(Exception):  # of `key`, which has made it a dead letter
+                identity = self._identify(message)
+            if identity and not await write(identity):
+                return False
+            self.unmarked.pop(message.message_id, None)
+            return True
+
+        if source.before_settling(message, mark) and message.lane is not None:
+            self.unmarked[message.message_id] = message
+
+    def holds_back(self, messages: Iterable[Message]) -> bool:
+        """Return whether an earlier message in the lane of one of these waits for its mark."""
+        self.unmarked = {name: one for name, one in self.unmarked.items() if not one.lost}
+        lanes = {one.lane for one in self.unmarked.values()}
+        return any(isinstance(one, Delivery) and one.lane in lanes for one in messages)
 
     def collided(self, seconds: float) -> None:
         """Note that another process was faster, although no answer said so. The claim took `seconds`."""

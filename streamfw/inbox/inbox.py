@@ -44,7 +44,7 @@ from streamfw.delivery import Delivery
 from streamfw.errors import BrokerError, BrokerRefused
 from streamfw.message import Message, MessageBatch
 from streamfw.middleware import Middleware, Next
-from streamfw.outcome import ACK, Retry
+from streamfw.outcome import ACK, Outcome, Retry
 from streamfw.store.naming import APP_STORE, store_named
 from streamfw.store.transactions import LOCK_WAIT
 from streamfw.unit_of_work import CURRENT_STEPS, Steps, after_commit
@@ -121,6 +121,7 @@ class Inbox(Component):
         self._owner = f"{os.getpid()}-{os.urandom(6).hex()}" + (f"/{owner}" if owner else "")
         self._scope, self._given_store = scope, store
         self._consumers: set[str] = set()
+        self._followers: list[tuple[Follower, Callable[[str], Awaitable[bool]]]] = []
         self._warned: set[str] = set()
         self._working: dict[tuple[str, str], _Turn] = {}  # messages in handlers
         self._renewals: list[asyncio.Task[None]] = []
@@ -258,12 +259,15 @@ class Inbox(Component):
         inner = [one for one in _inside(self, subscriber) if isinstance(one, Component)]
         patience = min(_BUSY, (subscriber.subscription.timeout or math.inf) / 10)
         follower = Follower(subscriber.subscription, identify, patience)
+        self._followers.append((follower, partial(self._mark_ended, mode, consumer)))
 
         async def once(message: Any, call_next: Next) -> object:
             messages = message.messages if isinstance(message, MessageBatch) else [message]
             ids = [identify(one) for one in messages]
             if not (present := _present(ids)):
                 return await call_next(message)
+            if follower.unmarked and follower.holds_back(messages):
+                raise Retry(after=_MORE, counted=False)
             unit = message.unit
             keys = {one: (consumer, MarkId.of(one).message_id) for one in present}
             shared = unit is not None and unit.terms.shared
@@ -288,6 +292,20 @@ class Inbox(Component):
                     await self._end(mode, turn, ())
 
         return once
+
+    def message_ended(self, message: Message, outcome: Outcome) -> None:
+        """See `Component.message_ended`, and `Follower`."""
+        for follower, write in self._followers if outcome is not ACK else ():
+            follower.ended(message, write)
+
+    async def _mark_ended(self, mode: InboxMode, consumer: str, one: str) -> bool:
+        if mode != "claim":
+            await self._marks.add(consumer, [one])
+        elif lost := await self._marks.claim(consumer, [one], self._owner, self._lease):
+            return not lost[one]
+        else:
+            await self._marks.finish(consumer, [one], self._owner)
+        return True
 
     def _identities(self, subscriber: UsingSubscriber) -> tuple[str, Callable[[Message], str | None]]:
         """Return the consumer of a subscriber, and the function that identifies its messages."""
