@@ -31,7 +31,7 @@ from .broker import PostgresBroker, migrate
 from .connection import PostgresConnection
 from .envelopes.catalog import read_facts
 from .envelopes.debezium import DebeziumForm, DebeziumOptions
-from .envelopes.forms import Envelope, Form, PlainForms
+from .envelopes.forms import Envelope, Form, PlainForms, id_suffix
 from .sessions.dedicated import DedicatedConnection
 from .wal.change import OPERATIONS, Wal
 from .wal.pgoutput import ChangedRow, Relation
@@ -217,8 +217,11 @@ class _Sender(Component):
             forms.clear()
         if self._envelope == "debezium" and self._tombstones:  # Debezium's topic for a name that Kafka forbids
             target = re.sub("[^A-Za-z0-9._-]", "_", target)
+        transaction, suffix = None, ""
         for change in changes:
             row = change.body
+            if row.transaction is not transaction:
+                transaction, suffix = row.transaction, id_suffix(row)
             if (form := forms.get(row.relation)) is None:
                 form = forms[row.relation] = await self._form(row.relation)
             try:
@@ -228,7 +231,7 @@ class _Sender(Component):
             for place, (key, body, headers) in enumerate(parts):
                 if body is TOMBSTONE and not self._tombstones:
                     continue
-                identity = f"{change.message_id}.{place}" if place else change.message_id
+                identity = f"{change.message_id}{suffix}.{place}" if place else change.message_id + suffix
                 messages.append(Outgoing(name=target, body=body, message_id=identity, key=key, headers=headers))
             ends.append(len(messages))
         return messages, ends, dead
@@ -242,6 +245,10 @@ class _Sender(Component):
             self._warned.add((relation.name, *form.left_out))
             text = "columns %s of %r are left out, as by Debezium; unknown_types = true under [debezium] sends them"
             log.warning(text, form.left_out, relation.name)
+        if relation.altered and (relation.name,) not in self._warned:
+            self._warned.add((relation.name,))
+            text = "table %r was altered before some of its changes were read: their events follow its new definition"
+            log.warning(text, relation.name)
         return form.messages
 
 

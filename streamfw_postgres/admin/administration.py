@@ -30,6 +30,7 @@ from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.sessions.shared import SharedConnection
 from streamfw_postgres.wal.change import LogSource
+from streamfw_postgres.wal.continuity import SLOTS
 from streamfw_postgres.wal.setup import DROP_SLOT_SQL, SlotStatus, create, needs_of, plans_of, read_slots
 from streamfw_postgres.wal.table_copies import COPIES, REPEAT_SQL
 
@@ -53,7 +54,7 @@ _STANDARD: Final = " (standard table)"  # after a group that has moved to a tabl
 class PostgresAdministration(Feature, Administration, Retrying, Pausing, MessageHistory, Details):
     """The administrative part of a `PostgresConnection`."""
 
-    parts = frozenset({HISTORY, COPIES})
+    parts = frozenset({HISTORY, COPIES, SLOTS})
     _estimates = False
     _log: LogReaders
     routes: TableRoutes

@@ -40,7 +40,8 @@ class SqlType(NamedTuple):
 
 
 class TableFacts(NamedTuple):
-    """A table as it is now. `required`: its ``not null`` columns. `defaults`: in SQL. `key`: in its index's order."""
+    """A table as it is now, with the names in the log. `required`: its ``not null`` columns. `defaults`: in SQL. `key`:
+    in its index's order."""
 
     database: str
     types: dict[int, SqlType]
@@ -52,10 +53,12 @@ class TableFacts(NamedTuple):
 async def read_facts(sql: DedicatedConnection, relation: Relation) -> TableFacts:
     """Ask the catalog. Raises `BrokerError`."""
     types = await sql.fetch(_TYPES, [column.type_oid for column in relation.columns])
-    columns = await sql.fetch(_COLUMNS, relation.oid)
+    then = {today: name for name, today in relation.today.items()}  # the names in the log
+    columns = [(then[name], *rest) for name, *rest in await sql.fetch(_COLUMNS, relation.oid) if name in then]
     # A key is of use only if the log has it for deletes.
     logged = set(relation.key) or {column.name for column in relation.columns}
-    keys = [names for (names,) in await sql.fetch(_KEYS, relation.oid) if logged.issuperset(names)]
+    keys = [[then.get(name, "") for name in names] for (names,) in await sql.fetch(_KEYS, relation.oid)]
+    keys = [names for names in keys if logged.issuperset(names)]
     return TableFacts(
         await sql.value("select current_database()::text"),
         {oid: SqlType(*rest) for oid, *rest in types},

@@ -14,7 +14,7 @@ from streamfw_postgres.wal.pgoutput import ChangedRow, Relation, Transaction
 from streamfw_postgres.wal.row_json import RowJson, committed_at, json_object
 from streamfw_postgres.wal.rows import key_of
 
-__all__ = ["INSERTS", "Envelope", "Form", "Part", "PlainForms"]
+__all__ = ["INSERTS", "Envelope", "Form", "Part", "PlainForms", "id_suffix"]
 
 Envelope: TypeAlias = Literal["change", "row", "cloudevents", "debezium"]
 Part: TypeAlias = tuple[str | None, bytes, Headers]
@@ -25,6 +25,12 @@ INSERTS: Final = ("insert", "snapshot")
 _OPERATION: Final = {name: Headers({"operation": name}) for name in get_args(Operation)}
 _CLOUDEVENT: Final = Headers({CONTENT_TYPE: "application/cloudevents+json"})
 _encode: Final = msgspec.json.encode
+
+
+def id_suffix(row: ChangedRow) -> str:
+    """Return the time of the commit for a message id, because a restored server uses positions again. A row that is
+    copied again keeps its id."""
+    return "" if row.operation == "snapshot" else f"@{round(row.transaction.committed_at * 10**6):x}"
 
 
 class PlainForms:
@@ -67,7 +73,7 @@ class PlainForms:
             data = b'{"after":%b,"before":%b,"key":%b}' % self._json.parts(row)
         event = {
             "specversion": "1.0",
-            "id": change.message_id,
+            "id": change.message_id + id_suffix(row),
             "source": f"/{quote(change.name, safe='$')}",
             "type": f"streamfw.{row.operation}",
             "subject": change.key or None,  # CloudEvents forbids an empty one

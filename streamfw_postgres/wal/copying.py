@@ -35,6 +35,7 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from . import table_copies
 from .change import COPY_PREFIX, Wal
+from .continuity import UNUSED_SQL
 from .pgoutput import UNCHANGED, ChangedRow, LogicalMessage, Relation, Transaction, packed_values
 from .rows import key_of
 from .setup import LogServer, SlotPlan
@@ -62,12 +63,6 @@ _WRITERS: Final = """
 select virtualtransaction, pid from pg_locks where mode = 'RowExclusiveLock' and granted
 and database = (select oid from pg_database where datname = current_database())
 and relation in (select $1::oid union all select relid from pg_partition_tree($1::oid))"""
-# $1 slot. Its beginning, if it has never decoded a transaction. A slot has no other sign of its age. A crash also
-# clears the statistics, but then the slot begins before the end of the recovery.
-_UNUSED: Final = """
-select restart_lsn from pg_replication_slots left join pg_stat_replication_slots s using (slot_name)
-where slot_name = $1 and coalesce(s.total_txns, 0) = 0 and s.stats_reset is null
-and (pg_is_in_recovery() or restart_lsn >= coalesce(pg_last_wal_replay_lsn(), '0/0'))"""
 
 
 class _Progress(msgspec.Struct):
@@ -134,7 +129,7 @@ class Copier:
 
     async def check_slot(self, server: LogServer) -> None:
         """Start all copies again if the slot is newer than they are. Call it before the slot is read."""
-        start = await server.reader.value(_UNUSED, self._plan.slot)
+        start = await server.reader.value(UNUSED_SQL, self._plan.slot)
         if start is None or not await server.primary.value(table_copies.USABLE_SQL, self._schema):
             return
         if await server.primary.fetch(placed(table_copies.OUTDATED_SQL, self._schema), self._plan.slot, start):

@@ -49,6 +49,6 @@ def hazards(subscription: Subscription, wal: LogSource) -> Iterator[str]:
         )
     if subscription.attempts is not None:
         yield (
-            f"{readers} has its own attempts, and may handle the dead letter of another one after later changes of "
-            "its row. If they share the work, remove attempts=, or use shards="
+            f"{readers} counts its own attempts, and two that give up at the same moment each make a dead letter. If "
+            "that matters, remove attempts=, or use shards="
         )

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, cast
 
 from streamfw.broker import Delivery, Subscription
 from streamfw.change import Operation
-from streamfw.message import NO_HEADERS
+from streamfw.message import LEFT_OUT, NO_HEADERS
 
 from .change import LogSource, Wal
 from .emitted import EmittedMessages, unpacked
@@ -20,42 +21,60 @@ from .rows import RowDecoder, as_json, key_of
 
 __all__ = ["Feed", "WalDelivery"]
 
+log = logging.getLogger("streamfw.postgres")
 _NEW = ord("N")  # the change has no old row
 
 
 class WalDelivery(Delivery, gc=False, kw_only=True):
     """A change on its way to a handler. `number`: its place among those of its reader. `shard`: which reader that is.
-    `size`: its bytes."""
+    `size`: its bytes. `max_body`: the bytes that its dead letter may have."""
 
     may_ask: bool = False
     number: int
     shard: int
     size: int
+    max_body: float = math.inf
     turn: int = 0
     """Its place among the fetched changes of all shards."""
     crosses: str | Literal[True] | None = None
     """The other key whose order it is part of: the one that its row had before. True: all keys."""
 
     def stored_body(self) -> Any:
-        """See `Delivery.stored_body`."""
-        return as_json(self.body) if isinstance(self.body, ChangedRow) else self.body
+        """See `Delivery.stored_body`. A change that is too large has only its key, or the slot would never advance."""
+        body = self._whole_body()
+        if len(body) <= self.max_body:
+            return body
+        body = as_json(self.body, rows=False) if isinstance(self.body, ChangedRow) else b""
+        return body if len(body) <= self.max_body else b""
+
+    def origin_headers(self) -> Mapping[str, str]:
+        """See `Delivery.origin_headers`."""
+        if (size := len(self._whole_body())) <= self.max_body:
+            return {}
+        text = "the dead letter of message %s of %r goes without its body of %d bytes, because max_body=%d"
+        log.warning(text, self.message_id, self.name, size, self.max_body)
+        return {LEFT_OUT: f"(the body of {size} bytes)"}
+
+    def _whole_body(self) -> bytes:
+        return as_json(self.body) if isinstance(self.body, ChangedRow) else cast(bytes, self.body)
 
 
 class Feed:
     """The changes of one reader for one subscription. They go into `queue`, which all readers of the subscription
-    share, and `wake` sets `arrived`. `decoder`: the handler's, if it takes rows. `valid`: until when the changes of
-    each shard are surely ours, and what to call later."""
+    share, and `wake` sets `arrived`. `decoder`: the handler's, if it takes rows. `max_body`: the broker's. `valid`:
+    until when the changes of each shard are surely ours, and what to call later."""
 
     def __init__(
         self,
         subscription: Subscription,
         shard: int,
         decoder: RowDecoder | None,
+        max_body: int,
         queue: deque[WalDelivery],
         arrived: asyncio.Event,
         valid: dict[int, tuple[float, Callable[[], None]]],
     ) -> None:
-        self._subscription, self._shard, self._decoder = subscription, shard, decoder
+        self._subscription, self._shard, self._decoder, self._max_body = subscription, shard, decoder, max_body
         self._queue, self._arrived, self._valid = queue, arrived, valid
         self._name, self._order = subscription.name, subscription.ordered_by
         self._lane = shard if self._order == "partition" else None
@@ -85,6 +104,7 @@ class Feed:
         name, shard, by_key, lane, add = self._name, self._shard, self._order == "key", self._lane, self._queue.append
         operation, committed_at = rows[0].operation, rows[0].transaction.committed_at
         may_cross, total = by_key and operation in ("update", "truncate"), 0
+        timed = operation != "snapshot"  # a row that is copied again keeps its id
         for row in rows:
             key, size = key_of(row), len(row.data)
             change = WalDelivery(
@@ -97,6 +117,8 @@ class Feed:
                 number=number,
                 shard=shard,
                 size=size,
+                max_body=self._max_body,
+                timed_id=timed,
             )
             if may_cross:
                 if operation == "truncate":
@@ -113,7 +135,8 @@ class Feed:
         key: str | None = None
         lane: str | None = ""
         body, headers = message.content, NO_HEADERS
-        if isinstance(self.wal, EmittedMessages) and (known := unpacked(message.content)) is not None:
+        known = unpacked(message.content) if isinstance(self.wal, EmittedMessages) else None
+        if known is not None:
             identity, key, headers, body = known
             lane = key
         delivery = WalDelivery(
@@ -127,6 +150,8 @@ class Feed:
             number=number,
             shard=self._shard,
             size=len(message.content),
+            max_body=math.inf if known else self._max_body,  # an outbox has accepted it, and it can be requeued
+            timed_id=known is None,
         )
         self._queue.append(delivery)
 

@@ -30,9 +30,14 @@ class History(msgspec.Struct, frozen=True):
         return f"{self.system:x}.{timeline}.{position:x}"
 
 
-async def read_history(stream: ReplicationStream) -> History:
-    """Ask the server. Raises `BrokerError`."""
-    ((system, current, *_),) = await stream.command("IDENTIFY_SYSTEM")
+def _position(text: str) -> int:
+    high, _, low = text.partition("/")
+    return (int(high, 16) << 32) + int(low, 16)
+
+
+async def read_history(stream: ReplicationStream) -> tuple[History, int]:
+    """Return the history of a server's log, and its end. Raises `BrokerError`."""
+    ((system, current, end, *_),) = await stream.command("IDENTIFY_SYSTEM")
     timelines, starts = [], [0]
     if current != "1":
         ((_, content),) = await stream.command(f"TIMELINE_HISTORY {current}")
@@ -40,6 +45,5 @@ async def read_history(stream: ReplicationStream) -> History:
         for line in (content or "").splitlines():
             if parts := line.partition("#")[0].split():
                 timelines.append(int(parts[0]))
-                high, _, low = parts[1].partition("/")
-                starts.append((int(high, 16) << 32) + int(low, 16))
-    return History(int(system or 0), (*timelines, int(current or 1)), tuple(starts))
+                starts.append(_position(parts[1]))
+    return History(int(system or 0), (*timelines, int(current or 1)), tuple(starts)), _position(end or "0/0")

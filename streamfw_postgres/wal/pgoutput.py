@@ -82,6 +82,9 @@ class Relation(msgspec.Struct, eq=False):
     - `identity`: its replica identity, ``d`` (primary key), ``f`` (full), ``i`` (index) or ``n`` (nothing).
     - `types`: how to read the columns. Whoever reads the log adds them, because some types are only known to the
       database.
+    - `type_names`: the schema and name that the log has for types of this database, by oid. For a domain, those of its
+      base type.
+    - `today`: the current name of each column that still exists. `altered`: a column's definition is newer.
     """
 
     oid: int
@@ -94,6 +97,9 @@ class Relation(msgspec.Struct, eq=False):
     """The columns that identify a row."""
     key_is_first: bool = False
     """Whether the first column identifies a row alone."""
+    type_names: dict[int, tuple[str, str]] = {}
+    today: dict[str, str] = {}
+    altered: bool = False
 
     def __post_init__(self) -> None:
         self.key = tuple(column.name for column in self.columns if column.key)
@@ -124,17 +130,17 @@ class ChangedRow(msgspec.Struct, gc=False, eq=False):
     def images(self) -> tuple[list[Any] | None, list[Any] | None]:
         """Return the old and the new row, each with one value per column: its text as bytes, None, or `UNCHANGED`. The
         old row may have only the key, with None for the rest."""
-        data = self.data
+        data, count = self.data, len(self.relation.columns)
         if self.operation in ("insert", "snapshot"):
-            return None, _values(data, 6)[0]
+            return None, _values(data, 6, count)[0]
         if self.operation == "truncate":
             return None, None
-        if data[5] == 78:  # N: an update without the old row
-            return None, _values(data, 6)[0]
-        old, at = _values(data, 6)
+        if data[5:6] == b"N":  # an update without the old row
+            return None, _values(data, 6, count)[0]
+        old, at = _values(data, 6, count)
         if self.operation == "delete":
             return old, None
-        new = _values(data, at + 1)[0]
+        new = _values(data, at + 1, count)[0]
         if UNCHANGED in new:  # the old row has a large value that is part of the identity
             new = [was if now is UNCHANGED and was is not None else now for was, now in zip(old, new, strict=True)]
         return old, new
@@ -186,25 +192,30 @@ def in_runs(events: Iterable[Event]) -> list[Event | list[ChangedRow]]:
     return found
 
 
-def _values(data: bytes, at: int) -> tuple[list[Any], int]:
+def _values(data: bytes, at: int, count: int) -> tuple[list[Any], int]:
     """Return the values of the row at a position, and the position behind it."""
-    (count,) = _COUNT(data, at)
-    at += 2
     values: list[Any] = []
-    for _ in range(count):
-        kind = data[at]
-        if kind == 116:  # t: text
-            (length,) = _LENGTH(data, at + 1)
-            at += 5 + length
-            values.append(data[at - length : at])
-        elif kind == 110:  # n: null
-            values.append(None)
-            at += 1
-        elif kind == 117:  # u: unchanged
-            values.append(UNCHANGED)
-            at += 1
-        else:
-            raise ValueError(f"a column has the unknown format {chr(kind)!r}")
+    try:
+        if _COUNT(data, at)[0] != count:
+            raise ValueError("a row has another number of columns than its table")
+        at += 2
+        for _ in range(count):
+            kind = data[at]
+            if kind == 116:  # t: text
+                (length,) = _OID(data, at + 1)  # without a sign, so that a negative one is too long
+                at += 5 + length
+                values.append(data[at - length : at])
+            elif kind == 110:  # n: null
+                values.append(None)
+                at += 1
+            elif kind == 117:  # u: unchanged
+                values.append(UNCHANGED)
+                at += 1
+            else:
+                raise ValueError(f"a column has the unknown format {chr(kind)!r}")
+        data[at - 1]  # the last value has to end within the row
+    except (IndexError, struct.error):
+        raise ValueError("a row ends early") from None
     return values, at
 
 
@@ -230,6 +241,7 @@ class Decoder:
     def __init__(self) -> None:
         self._relations: dict[int, Relation] = {}
         self._transaction = Transaction(0, 0.0, 0)
+        self._type_names: dict[int, tuple[str, str]] = {}
         self._number = self._previous = 0
         self.inside = False
         """Whether the end of a transaction is still to come."""
@@ -244,7 +256,7 @@ class Decoder:
         while at <= last:
             frame, length, content, position, kind, oid = _HEAD_AT(stream, at)
             after = at + 1 + length
-            if frame != 100 or content != 119 or after > end:  # d: data, w: a part of the log
+            if frame != 100 or content != 119 or after > end or length < 30:  # d: data, w: a part of the log
                 break
             data, at = stream[at + 30 : after], after
             if kind in _OPERATIONS:
@@ -271,6 +283,7 @@ class Decoder:
             return [Commit(self._transaction, self._previous)]
         if kind == 82:  # R: relation
             relation = _relation(data)
+            relation.type_names, self._type_names = self._type_names, {}
             self._relations[relation.oid] = relation
             return [relation]
         if kind == 77:  # M: logical message
@@ -280,7 +293,9 @@ class Decoder:
         if kind == 79:  # O: origin
             self._transaction.origin_lsn, self._transaction.origin = int.from_bytes(data[1:9]), _text(data, 9)[0]
             return []
-        if kind == 89:  # Y: type
+        if kind == 89:  # Y: a type of the next relation
+            schema, at = _text(data, 5)
+            self._type_names[_OID(data, 1)[0]] = schema, _text(data, at)[0]
             return []
         raise BrokerRefused(
             f"Postgres: the log has a message of the unknown kind {chr(kind)!r}. Slots with two_phase=true are not "

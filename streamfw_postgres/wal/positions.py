@@ -1,6 +1,10 @@
 """Positions in a log: the changes that the sources have got, and the transactions that are settled. Without I/O.
 
 Each change gets a number. The end of a transaction may be confirmed when all numbers before it are settled.
+
+A server that was restored from a copy writes other changes at positions that were seen before. So after a new
+connection, nothing is confirmed until the last seen transaction has come again, with its time and its xid. That proves
+that everything before it is the same too.
 """
 
 from __future__ import annotations
@@ -8,10 +12,12 @@ from __future__ import annotations
 import hashlib
 import math
 from collections import deque
+from collections.abc import Sequence
 
 from streamfw.brokerkit.watermark import Watermark
 
 from .history import History
+from .pgoutput import Event, Relation, Transaction
 
 __all__ = ["Positions"]
 
@@ -36,8 +42,48 @@ class Positions:
         self._seen = (0, -1)  # the last change
         self._last = (self._next, 0)  # the end of the last transaction
         self._settled = self._next  # the number behind the last settled one
+        self._latest: Transaction | None = None  # of the last event
         self.confirmed = 0
         """The position behind the last settled transaction."""
+        self.awaited: Transaction | None = None
+        """The transaction that has to come again on this connection."""
+
+    @property
+    def reached(self) -> int:
+        """The position until which the log is known to exist."""
+        return max(self.confirmed, self._last[1], self._latest.lsn if self._latest else 0)
+
+    def resume(self, start: int) -> None:
+        """Begin a connection, on which the server sends everything from `start` on."""
+        latest, end = self._latest, self._last[1]
+        comes_again = latest is not None and (latest.lsn >= start if latest.xid else latest.lsn > start)
+        self.awaited = latest if comes_again else None
+        self.confirmed = max(start, min(self.confirmed, end))  # no transaction proves the idle part behind `end`
+        if latest is not None:
+            self._seen = max(self._seen, (latest.lsn, -2))
+
+    def continues(self, events: Sequence[Event], position: int = 0) -> bool:
+        """Look for the awaited transaction. Return False if the log has passed its place without it. `position`: until
+        where the server has sent everything."""
+        if (awaited := self.awaited) is None:
+            return True
+        for event in events:
+            if not isinstance(event, Relation):
+                one = event.transaction
+                if (one.lsn, one.committed_at, one.xid) == (awaited.lsn, awaited.committed_at, awaited.xid):
+                    self.awaited = None
+                    return True
+                # A message outside of a transaction comes before a commit with the same position.
+                if (one.lsn, one.xid > 0) >= (awaited.lsn, awaited.xid > 0):
+                    return False
+        return position <= awaited.lsn
+
+    def note(self, events: Sequence[Event]) -> None:
+        """Note the transaction of the last event that is shared out."""
+        for event in reversed(events) if self.awaited is None else ():
+            if not isinstance(event, Relation):
+                self._latest = event.transaction
+                return
 
     @property
     def history(self) -> History:

@@ -9,6 +9,7 @@ Theory of operation
 
     If only the connection was lost, the server also sends again what is still here. Those changes are skipped. They are
     lost if another process has the slot by then, or if the server was replaced by one with another history.
+    `Positions` proves that it is the same log, because a restored server has the same history.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import logging
 import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final
+from typing import Final, TypeVar
 
 import asyncpg
 
@@ -31,7 +32,7 @@ from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from .copying import Copier
 from .feed import Feed
 from .history import read_history
-from .pgoutput import ChangedRow, Commit, LogicalMessage, Relation, in_runs
+from .pgoutput import ChangedRow, Commit, Event, LogicalMessage, Relation, in_runs
 from .positions import Positions
 from .routes import Routes
 from .setup import LogServer, SlotPlan, SlotStatus, read_slots
@@ -41,6 +42,7 @@ from .stream import ReplicationStream
 __all__ = ["LogReader"]
 
 log = logging.getLogger("streamfw.postgres")
+_Row = TypeVar("_Row")
 _LOOK: Final = 0.2  # seconds between two looks at a slot that another process reads
 _STATUS: Final = 10.0  # seconds between two looks at the log that is kept for us
 _SURE: Final = 0.9  # our limit for a silent connection, as a part of the server's
@@ -50,8 +52,14 @@ _REST: Final = 2.0  # seconds for the rest of a transaction, before another proc
 _HANDOVER: Final = 10.0  # seconds for running handlers, before another process reads on
 _ROOM: Final = 10_000  # changes that may wait for the workers of this process
 _READER: Final = """
-select coalesce(active_pid, 0), (confirmed_flush_lsn - '0/0'::pg_lsn)::bigint
+select coalesce(active_pid, 0), coalesce(confirmed_flush_lsn - '0/0'::pg_lsn, 0)::bigint,
+  case when not pg_is_in_recovery() then (pg_current_wal_insert_lsn() - '0/0'::pg_lsn)::bigint end
 from pg_replication_slots where slot_name = $1"""
+_RESTORED: Final = (
+    "the log of slot %s is not the one that was read before: the server was restored from a copy, or replaced. Reading "
+    "continues at the position of the slot there. Changes that were delivered before may no longer be in the database: "
+    "empty what mirrors its tables, and deliver their rows with Wal(.., snapshot=True) and `streamfw postgres copy`"
+)
 
 
 class LogReader:
@@ -156,7 +164,11 @@ class LogReader:
 
     def _confirm(self) -> None:
         position = self._positions.confirm()
-        if self._stream is not None:
+        if self._stream is None:
+            return
+        if self._positions.awaited is not None:
+            self._stream.confirm(0, False)
+        else:
             self._stream.confirm(position, self._positions.all_settled and not self._distributing)
 
     # -- following the slot
@@ -221,10 +233,9 @@ class LogReader:
         await self.share.look()
         if self.standing_by and self.error is None and not self.share.has_room:
             return False  # otherwise each process would keep asking for the shards of all others
-        rows = await self._role.fetch(_READER, self.plan.slot)
-        if not rows:
-            raise BrokerRefused(f"Postgres: replication slot {self.plan.slot!r} was dropped")
-        ((active, confirmed),) = rows
+        ((active, confirmed, end),) = self._of_slot(await self._role.fetch(_READER, self.plan.slot))
+        if end is not None and end < self._positions.reached:  # also if another process reads by now
+            self._start_over()
         if active and active == self._pid:  # the server has not noticed yet that our last connection is gone
             await self._role.fetch("select pg_terminate_backend($1)", active)
             return False
@@ -241,6 +252,40 @@ class LogReader:
             await self.share.disown(self.plan.shard)
         return not self.standing_by
 
+    def _of_slot(self, rows: list[_Row]) -> list[_Row]:
+        if not rows:
+            raise BrokerRefused(
+                f"Postgres: replication slot {self.plan.slot!r} was dropped, or the server was replaced by one without "
+                "it, so changes are missed: create it with `streamfw postgres wal --app MODULE:APP` or `streamfw "
+                "capture FILE --create`, and read the tables again with Wal(.., snapshot=True)"
+            )
+        return rows
+
+    def _start_over(self) -> None:
+        log.warning(_RESTORED, self.plan.slot)
+        self._lose()
+
+    async def _resume(self, stream: ReplicationStream) -> int:
+        """Compare the log with what was read before. Return the position of the slot."""
+        slot, positions = self.plan.slot, self._positions
+        # On this connection, because another one may lead to another server.
+        ((active, confirmed, is_primary),) = self._of_slot(await stream.command(_READER.replace("$1", f"'{slot}'")))
+        start, (history, end) = int(confirmed or 0), await read_history(stream)
+        if is_primary and start > end and active == "0":
+            raise BrokerRefused(
+                f"Postgres: replication slot {slot!r} is beyond the end of the server's log, as after a restore, so "
+                f"changes are skipped: execute `select pg_drop_replication_slot('{slot}')`, and read the tables again "
+                "with Wal(.., snapshot=True)"
+            )
+        last = positions.reached - 1
+        if last >= 0 and ((is_primary and last >= end) or history.place(last) != positions.history.place(last)):
+            self._start_over()
+        elif history != positions.history or start > positions.confirmed:
+            self._lose()
+        positions.history = history
+        positions.resume(start)
+        return start
+
     def _lose(self) -> None:
         if self._positions.open:
             log.warning("%d changes of %s will be delivered again", self._positions.open, self.plan.slot)
@@ -256,13 +301,11 @@ class LogReader:
         beside: list[asyncio.Task[None]] = []
         connection = await self._replicate("reading the log")
         stream = ReplicationStream(connection, self._limit, self._timeout)
-        stream.patience, began_at = self._patience, self._positions.confirmed
+        stream.patience, began_at, losses = self._patience, self._positions.confirmed, -1
         leaving = asyncio.create_task(self.share.exceeded(self.plan.shard))
         try:
-            history = await read_history(stream)
-            if history != self._positions.history:
-                self._lose()
-                self._positions.history = history
+            start = await self._resume(stream)
+            began_at, losses = self._positions.confirmed, self.losses
             options = {
                 "proto_version": "1",
                 "publication_names": f'"{self.plan.publication}"',
@@ -270,8 +313,9 @@ class LogReader:
             }
             self._routes.clear()
             await self._copier.check_slot(self._server)
+            await self._routes.compare()
             await stream.configure(self.plan.slot, self.plan.failover and not self._server.is_standby)
-            await stream.start(self.plan.slot, options, self._positions.confirmed)
+            await stream.start(self.plan.slot, options, start)
             self._stream, self._pid, self._distributing = stream, connection.get_server_pid(), False
             self._tell(None)
             self._confirm()
@@ -290,7 +334,8 @@ class LogReader:
         finally:
             await ended([leaving, *beside])
             self._stream = self.status = None
-            self._positions.confirmed = max(self._positions.confirmed, stream.confirmed)
+            if losses == self.losses:  # otherwise it may be a position in another log
+                self._positions.confirmed = max(self._positions.confirmed, stream.confirmed)
             if self._positions.confirmed > began_at:
                 self._patience = self._timeout
             if stream.was_silent:  # it may be decoding a huge transaction, which a new connection begins again
@@ -354,6 +399,7 @@ class LogReader:
     async def _distribute(self, stream: ReplicationStream, needs_room: bool = True) -> None:
         """Give what has arrived to the sources, or wait for it. `needs_room`: not while much is waiting there."""
         if not stream.events:
+            self._prove((), stream.server_position)
             if stream.error is not None:
                 raise stream.error
             await stream.arrived.wait()
@@ -370,6 +416,8 @@ class LogReader:
         if count < len(events):
             stream.put_back(events[count:])
             del events[count:]
+        self._prove(events)
+        self._positions.note(events)
         for event in in_runs(events):
             if isinstance(event, list):
                 self._put(event)
@@ -382,6 +430,12 @@ class LogReader:
         self._distributing = False
         self._confirm()
         await asyncio.sleep(0)
+
+    def _prove(self, events: Sequence[Event], position: int = 0) -> None:
+        if not self._positions.continues(events, position):
+            self._stream = None  # or it would confirm what was skipped
+            self._start_over()
+            raise BrokerUnavailable(f"Postgres: slot {self.plan.slot!r} is read again, because its log has changed")
 
     def _put(self, rows: list[ChangedRow]) -> None:
         """Share out consecutive changes of one transaction, table and operation."""

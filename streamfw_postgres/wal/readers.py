@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
 import asyncpg
@@ -15,6 +16,7 @@ from streamfw_postgres.sessions.database import Database
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .change import LogSource
+from .continuity import SLOTS, Continuity
 from .copying import Copier
 from .fan_out import hazards
 from .reader import LogReader
@@ -82,10 +84,10 @@ class LogReaders:
     def server(self, primary: DedicatedConnection) -> LogServer:
         """Return the server whose log is read, with this connection to its primary."""
         if self._host.settings.log_host is None:
-            return LogServer(primary, primary)
+            return LogServer(primary, primary, self._host.settings.schema)
         if self._reading is None:
             self._reading = self._host.dedicated("looking after a standby's log", _STANDBY, database=self._database)
-        return LogServer(primary, self._reading)
+        return LogServer(primary, self._reading, self._host.settings.schema)
 
     def expect(self, subscriptions: Sequence[Subscription]) -> None:
         """Note all subscriptions of the app, because reading begins when all of a slot are open."""
@@ -111,11 +113,13 @@ class LogReaders:
             self._check(needs)
             if any(table.snapshot for table in needs.plan.tables):
                 await self._host.require(COPIES)
-            await create(server, needs)
-            self._readers[needs.plan.slot] = self._reader(server, needs, wal.slot_of(subscription.group))
+            with suppress(BrokerRefused):  # the record warns that it is not stored
+                await self._host.require(SLOTS)
+            record = await create(server, needs)
+            self._readers[needs.plan.slot] = self._reader(server, needs, wal.slot_of(subscription.group), record)
         readers = [self._readers[plan.slot] for plan in plans]
         decoder = self._decoders.get((subscription.name, subscription.group))
-        source = WalSource(subscription, readers, decoder, self._closed)
+        source = WalSource(subscription, readers, decoder, self._closed, self._host.settings.max_body)
         self.sources.append(source)
         for reader, feed in zip(readers, source.feeds, strict=True):
             reader.attach(feed)
@@ -137,11 +141,11 @@ class LogReaders:
                 f"MODULE:APP` or `streamfw capture FILE --create`, or execute: {listed}"
             )
 
-    def _reader(self, server: LogServer, needs: Needs, first: str) -> LogReader:
+    def _reader(self, server: LogServer, needs: Needs, first: str, record: Continuity) -> LogReader:
         """Return a new reader. `first`: the slot of the first shard."""
         host, plan = self._host, needs.plan
         copying = self._copying[plan.slot] = host.dedicated("copying tables", _COPYING, session=_TABLES)
-        routes = Routes(plan, server.primary, copying, needs.publication)
+        routes = Routes(plan, server.primary, copying, needs.publication, record)
         for text in (*needs.publication.broken, *needs.publication.warnings):
             routes.warn(text)
         share = self._shares.get(first)

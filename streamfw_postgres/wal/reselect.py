@@ -1,61 +1,64 @@
 """Reads large values from the table, where the log has only a note that they are unchanged.
 
 The table has the value of now, which may be newer than the change. Then a later change has that value too. A value
-stays missing if its row or its column is gone.
+stays missing, with a warning, if its row or its column is gone, or the column has a type of another kind by now.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
 import asyncpg
 
 from streamfw.errors import BrokerRefused
+from streamfw_postgres.errors import is_data_error
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
+from .columns import names_today
 from .pgoutput import UNCHANGED, ChangedRow, packed_values
 from .setup import AS_STANDBY
 from .tables import describe, lock, texts_of, unseen_by
 
 __all__ = ["Reselector"]
 
-log = logging.getLogger("streamfw.postgres")
 _LOOK: Final = 0.02  # seconds between two looks at a commit that is not visible yet
 # The second value says that commits wait for a reader of ours.
 _SNAPSHOT: Final = """
 select pg_current_snapshot()::text, exists (select from pg_stat_replication
   where application_name = 'streamfw reading the log' and coalesce(sync_state in ('sync', 'quorum'),
     current_setting('synchronous_standby_names') like '%*%'))"""
+_TEXTS: Final = {25, 1043}  # text and varchar, whose values stay the same in the other type
+_KEYS: Final = {20, 21, 23, 1700, *_TEXTS}  # also the integers and numeric
 _STANDBY: Final = 2.0  # seconds for a real standby to confirm a commit, if we count as one too
 
 
 class Reselector:
-    """Completes the changes of one slot."""
+    """Completes the changes of one slot. `warn`: logs a text once."""
 
-    def __init__(self, role: DedicatedConnection, publication: str) -> None:
-        self._role, self._publication = role, publication
+    def __init__(self, role: DedicatedConnection, publication: str, warn: Callable[[str], None]) -> None:
+        self._role, self._publication, self._warn = role, publication, warn
         self._warned = False
 
     async def complete(self, rows: Sequence[ChangedRow], required: bool) -> None:
         """Put the missing values into changes of one relation. Raises `BrokerError`. Unless they are `required`, a
         table that cannot be read only causes a warning."""
+        why = "their row, or its key or column, was deleted or altered before they were read"
         try:
             await self._await_commits({row.transaction.xid for row in rows})
             await self._role.run(partial(self._read, rows))
         except BrokerRefused as error:
-            if required:
-                raise
-            if not self._warned:
-                self._warned = True
-                log.warning("changes of %r lack their unchanged large values: %s", rows[0].relation.name, error)
+            if not is_data_error(error.__cause__):  # otherwise an old key does not fit its column's new type
+                if required:
+                    raise
+                self._warned, why = True, str(error)
         for row in rows:
-            if row.operation == "insert" and UNCHANGED in (row.images()[1] or ()):
-                row.operation = "update"  # which it was before the row filter. An insert has all values
+            if UNCHANGED in (row.images()[1] or ()):
+                row.operation = "update"  # also if a row filter has made it an insert, which has all values
+                self._warn(f"changes of {row.relation.name!r} lack their unchanged large values: {why}")
 
     async def _await_commits(self, xids: set[int]) -> None:
         """Wait until these transactions are visible. Before that, the table has older values."""
@@ -74,12 +77,21 @@ class Reselector:
             if not await lock(sql, relation.oid):
                 return
             table = await describe(sql, relation.oid, self._publication)
-            current = {(one.name, one.type_oid) for one in table.relation.columns}
-            places = {one.name: at for at, one in enumerate(relation.columns) if (one.name, one.type_oid) in current}
-            wanted = [name for name, at in places.items() if any(new[at] is UNCHANGED for new in images)]
+            today = await names_today(sql, relation, rows[0].transaction.xid, self._publication)
+            places = {today[one.name]: at for at, one in enumerate(relation.columns) if one.name in today}
+            wanted = [
+                one.name
+                for one in table.relation.columns
+                if (at := places.get(one.name)) is not None
+                and any(new[at] is UNCHANGED for new in images)
+                and _keeps_text(relation.columns[at].type_oid, one.type_oid, _TEXTS)
+            ]
             key = table.identity
             if not wanted or not key or any(one.name not in places for one in key):
                 return
+            for one in table.relation.columns:
+                if one.key and not _keeps_text(relation.columns[places[one.name]].type_oid, one.type_oid, _KEYS):
+                    self._warn(f"the key of {relation.name!r} has a new type, so large values may be of another row")
             keys = [[_text(new[places[one.name]]) for new in images] for one in key]
             match = " and ".join(one.compared(one.equal, f"(${at}::text[])[k.n]") for at, one in enumerate(key, 2))
             found = await sql.fetch(
@@ -95,6 +107,10 @@ class Reselector:
                     new[places[name]] = None if text is None else text.encode()
             old = row.images()[0]
             row.data = row.data[:6] + (b"" if old is None else packed_values(old) + b"N") + packed_values(new)
+
+
+def _keeps_text(old: int, new: int, alike: set[int]) -> bool:
+    return old == new or {old, new} <= alike
 
 
 def _text(value: object) -> str | None:

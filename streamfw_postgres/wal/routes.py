@@ -20,6 +20,7 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .change import Wal
 from .columns import Columns
+from .continuity import RECORD, Continuity
 from .feed import Feed
 from .identities import trees
 from .pgoutput import UNCHANGED, ChangedRow, Event, Relation
@@ -39,12 +40,14 @@ _BYTES: Final = 4 * 1024 * 1024  # of large values that are read together
 class Routes:
     """The tables of one slot. `rows`: the connection that reads tables. `found`: the review at start."""
 
-    def __init__(self, plan: SlotPlan, role: DedicatedConnection, rows: DedicatedConnection, found: Review) -> None:
-        self._plan, self._role, self._found = plan, role, found
+    def __init__(
+        self, plan: SlotPlan, role: DedicatedConnection, rows: DedicatedConnection, found: Review, record: Continuity
+    ) -> None:
+        self._plan, self._role, self._found, self._record = plan, role, found, record
         self.sources: dict[tuple[str, str], Feed] = {}
         """The latest feed of each source, also after it was closed."""
-        self._columns = Columns(role)
-        self._reselector = Reselector(rows, plan.publication)
+        self._columns = Columns(role, plan.publication, self.warn)
+        self._reselector = Reselector(rows, plan.publication, self.warn)
         self._together = _FIRST
         self._said: set[str] = set()
         self.broken: str | None = None
@@ -58,6 +61,7 @@ class Routes:
 
     def clear(self) -> None:
         """Forget the descriptions of a session."""
+        self._columns.clear()
         self.feeds.clear()
         self._plain.clear()
         self._latest.clear()
@@ -66,6 +70,10 @@ class Routes:
     async def review(self) -> Review:
         """Check the publication, and log new problems. Raises `BrokerRefused` if changes are missed."""
         return self._checked(await self._role.run(partial(review, self._plan)))
+
+    async def compare(self) -> None:
+        """Warn if the publication has changed in a way that may have hidden changes."""
+        await self._record.check()
 
     async def watch(self) -> None:
         """Review, unless a published table is locked. The server would wait for it, and other tables for us."""
@@ -80,6 +88,7 @@ class Routes:
         except BrokerError as error:
             if not is_locked(error):
                 raise
+        await self.compare()
 
     def _checked(self, found: Review) -> Review:
         if found.missing:
@@ -153,7 +162,9 @@ class Routes:
                 keys.pop(partition.oid, None)
             else:
                 keys[partition.oid] = partition.key
-        feed = self.feeds[relation] = await self.learn(relation)
+        feed = self.feeds[relation] = await self.learn(relation, row.transaction.xid)
+        if feed is not None and relation.oid in self._latest and row.operation != "truncate":
+            await self.compare()  # the server describes its tables again after a publication has changed
         self._latest[relation.oid] = relation
         if feed is not None and isinstance(wal := feed.wal, Wal):
             partly = relation.identity == "f" and self._partial.get(relation.oid)
@@ -161,15 +172,16 @@ class Routes:
                 return
         self._plain.add(relation)
 
-    async def learn(self, relation: Relation) -> Feed | None:
-        """Find out how to read the columns of a table. Return its feed, or None if its changes are skipped."""
+    async def learn(self, relation: Relation, xid: int | None = None) -> Feed | None:
+        """Find out how to read the columns of a table, as it was in the transaction `xid` or is now. Return its feed,
+        or None if its changes are skipped."""
         place = relation.schema, relation.table
         if all(source.place != place for source in self._plan.tables):
-            source = await self._source_today(relation)
+            source = None if relation.table == RECORD else await self._source_today(relation)
             if source is None:
                 return None
             relation.schema, relation.table = place = source.place
-        await self._columns.complete(relation)
+        await self._columns.complete(relation, xid)
         feed = self.sources[place]
         try:
             feed.check(relation)

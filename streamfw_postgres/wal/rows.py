@@ -33,9 +33,10 @@ _MOST: Final = 100
 T = TypeVar("T")
 
 
-def as_json(row: ChangedRow) -> bytes:
-    """Return a change in JSON, for a dead letter."""
-    return RowJson.plain(row.relation).change(row)
+def as_json(row: ChangedRow, rows: bool = True) -> bytes:
+    """Return a change in JSON, for a dead letter. Without `rows`, ``after`` and ``before`` are null."""
+    json = RowJson.plain(row.relation)
+    return json.change(row) if rows else json.template(row) % (b"null", b"null", json.parts(row)[2])
 
 
 def key_of(row: ChangedRow, image: list[Any] | None = None) -> str | None:
@@ -45,6 +46,7 @@ def key_of(row: ChangedRow, image: list[Any] | None = None) -> str | None:
     if (
         image is None
         and row.relation.key_is_first
+        and len(data) > 12
         and (data[5] == _NEW or row.operation == "delete")
         and data[8] == _TEXT
     ):
@@ -105,7 +107,7 @@ class RowDecoder:
             if body.operation in ("insert", "snapshot") and (read := self._readers[relation]) is not None:
                 try:
                     return read(body.data)
-                except (ValueError, OverflowError, TypeError):
+                except (ValueError, OverflowError, TypeError, IndexError, struct.error):
                     pass  # the slow path names the column
             return self._built(relation, body.images()[1])
         old, new = body.images()

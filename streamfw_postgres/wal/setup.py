@@ -17,6 +17,7 @@ from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .change import LogSource, Wal
+from .continuity import Continuity
 from .fan_out import foremost_sibling
 from .publications import Review, note_slot, publish, review
 
@@ -60,6 +61,7 @@ select slot_name::text, coalesce(plugin::text, slot_type), coalesce(database::te
   safe_wal_size::bigint
 from pg_replication_slots where $1::text is null or slot_name = $1 order by slot_name"""
 DROP_SLOT_SQL: Final = "select pg_drop_replication_slot($1)"
+_COPY_SLOT: Final = "pg_copy_logical_replication_slot"
 _FAILOVER_SLOTS: Final = 17
 _FILTERS: Final = 15
 _STANDBY_SLOTS: Final = 16
@@ -73,10 +75,12 @@ _REPLAYED: Final = 60.0  # seconds that a standby may be behind, or wait for a t
 
 
 class LogServer(msgspec.Struct, frozen=True):
-    """The database with the changes, and the server whose log is read: the same one, or a standby of it."""
+    """The database with the changes, and the server whose log is read: the same one, or a standby of it. `schema`:
+    that of our tables."""
 
     primary: DedicatedConnection
     reader: DedicatedConnection
+    schema: str = "streamfw"
 
     @property
     def is_standby(self) -> bool:
@@ -220,7 +224,7 @@ async def _needs_of(server: LogServer, plan: SlotPlan, reserved: int) -> Needs:
         where = "/* on the standby */ " if server.is_standby else ""
         creating = f"{where}select pg_create_logical_replication_slot('{plan.slot}', 'pgoutput'{kept})"
         if publication.exists and (sibling := await foremost_sibling(server.reader, plan.slot, plan.publication)):
-            creating = f"{where}select pg_copy_logical_replication_slot('{sibling}', '{plan.slot}')"
+            creating = f"{where}select {_COPY_SLOT}('{sibling}', '{plan.slot}')"
         return Needs(plan, publication, creating)
     ((plugin, here, status, ready),) = found
     if plugin != "pgoutput" or not here:
@@ -252,10 +256,11 @@ async def _check_right(role: DedicatedConnection, slot: str) -> None:
             ) from error
 
 
-async def create(server: LogServer, needs: Needs) -> None:
+async def create(server: LogServer, needs: Needs) -> Continuity:
     """Create what is missing, and warn of changes that were missed. Another process may do the same at this moment.
-    Raises `BrokerError`."""
+    Return the slot's record. Raises `BrokerError`."""
     plan, before, ready = needs.plan, needs.publication, needs.ready
+    record, told = Continuity(server, plan), False
     if before.missing:
         before = await server.primary.run(partial(publish, plan))
         for source in before.added.values() if ready else ():
@@ -271,16 +276,20 @@ async def create(server: LogServer, needs: Needs) -> None:
         except BrokerError as error:
             if not isinstance(error.__cause__, _CREATED_MEANWHILE):
                 raise
-            return
-        ready = True
+            return record
+        ready, told = True, _COPY_SLOT in needs.slot  # a copy of a sibling's slot has missed nothing
         if before.ours and not before.fresh and plan.publication == plan.slot:
+            told = True
             log.warning(
                 "replication slot %s was created again: its subscribers have missed all changes since it was dropped, "
-                "or since the server was replaced by a standby; Wal(.., snapshot=True) reads a table again",
+                "or since the server was restored or replaced; Wal(.., snapshot=True) reads a table again",
                 plan.slot,
             )
     if ready and before.fresh:
         await server.primary.run(partial(note_slot, plan))
+    if ready:
+        await record.check(created=needs.slot is not None, quiet=told)
+    return record
 
 
 async def _create_slot(server: LogServer, statement: str) -> None:

@@ -12,7 +12,7 @@ from itertools import chain, dropwhile, islice
 from typing import Final, cast
 
 from streamfw.broker import Delivery, Health, Settlement, Source, Subscription
-from streamfw.errors import BrokerClosed, LeaseLost, SettleError
+from streamfw.errors import BrokerClosed, BrokerUnavailable, LeaseLost, SettleBlocked, SettleError
 from streamfw.inbox.following import Followable
 from streamfw.message import Message
 
@@ -28,7 +28,7 @@ _HEAD_START: Final = 0.1  # seconds that a change is left to the processes that 
 
 class WalSource(Source, Followable):
     """One subscription to a table. The changes come from `readers`, one per shard, which also confirm them. `decoder`:
-    the handler's, if it takes rows. `closed`: called at the end."""
+    the handler's, if it takes rows. `closed`: called at the end. `max_body`: of dead letters."""
 
     def __init__(
         self,
@@ -36,15 +36,17 @@ class WalSource(Source, Followable):
         readers: Sequence[LogReader],
         decoder: RowDecoder | None,
         closed: Callable[[WalSource], Awaitable[None]],
+        max_body: int,
     ) -> None:
         self.subscription, self.readers, self._on_close = subscription, readers, closed
         self._wal = cast(LogSource, subscription.source)
         self._queue: deque[WalDelivery] = deque()
         self._arrived = asyncio.Event()
         shared = self._queue, self._arrived, dict[int, tuple[float, Callable[[], None]]]()
-        self.feeds = [Feed(subscription, shard, decoder, *shared) for shard, _ in enumerate(self.readers)]
+        self.feeds = [Feed(subscription, shard, decoder, max_body, *shared) for shard, _ in enumerate(self.readers)]
         self._stopped = self._closed = False
         self._crossing: list[WalDelivery] = []  # fetched changes that are in the order of other keys too
+        self._marks: dict[int, Callable[[], Awaitable[bool]]] = {}  # by number. A fan-out has one shard
         self._turn = 0
         self._due = 0  # changes in the queue that have waited for `_HEAD_START`
         self._busy_since, self._finished = 0.0, 0  # the end of the last idle time, and the changes settled since
@@ -165,6 +167,32 @@ class WalSource(Source, Followable):
                 yield from dropwhile(lambda change: (change.turn, change.number) < first, feed.open.values())
             yield from islice(self._queue, self._due if self.feeds[0].following else None)
 
+    def before_settling(self, message: Message, mark: Callable[[], Awaitable[bool]]) -> bool:
+        """See `Followable.before_settling`. The readers of a fan-out have one publication, and a slot each."""
+        if self._wal.slot is None or self._wal.publication in (None, self._wal.slot):
+            return False
+        if not isinstance(message, WalDelivery) or self.feeds[0].open.get(message.number) is not message:
+            return False
+        self._marks[message.number] = mark
+        return True
+
+    async def _unmarked(self, settlements: Sequence[Settlement]) -> list[SettleError]:
+        """Write the marks of dead letters and dropped changes. Return those that have to wait."""
+        waiting: list[SettleError] = []
+        for settlement in settlements:
+            change = cast(WalDelivery, settlement.delivery)
+            if (mark := self._marks.get(change.number)) is None:
+                continue
+            try:
+                marked = change.lost or await mark()
+            except BrokerUnavailable:
+                marked = False
+            if marked:
+                del self._marks[change.number]
+            else:
+                waiting.append(SettleBlocked(change, "its mark in the inbox is locked, or cannot be written"))
+        return waiting
+
     def holds_back(self, delivery: Delivery) -> bool:
         """See `Source.holds_back`. A transaction is repeated as a whole, so its remaining changes count too."""
         change = cast(WalDelivery, delivery)
@@ -189,6 +217,8 @@ class WalSource(Source, Followable):
         if self._closed:
             raise BrokerClosed(f"the source of {self.subscription!r} was closed")
         errors: list[SettleError] = []
+        if self._marks and (errors := await self._unmarked(settlements)):
+            settlements = [one for one in settlements if all(one.delivery is not error.delivery for error in errors)]
         numbers: list[list[int]] = [[] for _ in self.feeds]
         for settlement in settlements:
             delivery: WalDelivery = settlement.delivery  # type: ignore[assignment]

@@ -109,8 +109,8 @@ class ReplicationStream(asyncio.Protocol):
                 await self.command(f'ALTER_REPLICATION_SLOT "{slot}" (FAILOVER true)')
 
     async def start(self, slot: str, options: Mapping[str, str], confirmed: int) -> None:
-        """Start streaming. The server sends everything behind the last confirmed position. `confirmed`: what we have
-        confirmed before, on another connection. Raises what `command` raises."""
+        """Start streaming. The server sends everything behind the last confirmed position. `confirmed`: that
+        position. Raises what `command` raises."""
         given = ", ".join(f"\"{name}\" '{_quoted(value)}'" for name, value in options.items())
         self._confirmed, self.told_at = confirmed, time.monotonic()
         began = self._loop.time()
@@ -187,6 +187,8 @@ class ReplicationStream(asyncio.Protocol):
         try:
             while end - at >= 5:
                 after = at + 1 + _INT(data, at + 1)[0]
+                if after < at + 5:
+                    raise ValueError("a message is too short")
                 if after > end:
                     self._wanted = after - at
                     break
