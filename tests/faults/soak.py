@@ -54,6 +54,7 @@ from tests.faults.shared import shared_run
 from tests.faults.sqlite_faults import sqlite_run
 from tests.faults.wal import wal_run
 from tests.faults.wal_member import MODES
+from tests.faults.wal_operators import operators_run, steps_of
 from tests.faults.wal_tables import tables_run
 from tests.rabbit.rabbit_kit import TRANSPORTS
 from tests.services import kafka, mysql, postgres, rabbit, redis
@@ -206,6 +207,13 @@ def _following(server: OwnPostgres, directory: Path, seed: int) -> Counts:
     faults = {name: times for name, times in sorted(run.faults.items()) if name != "killed"}
     counts = {"kills": run.faults["killed"], "faults": faults, "published": count, "handled": count}
     return {**counts, "lost": 0, "duplicates": 0}
+
+
+def _operators(servers: Path, directory: Path, seed: int) -> Counts:
+    with postgres.own((postgres.NEWEST, postgres.OLDEST)[seed % 2], servers) as server:
+        counts = asyncio.run(operators_run(server, [(one, steps_of(one)) for one in range(seed * 8, seed * 8 + 8)]))
+    messages, steps = counts["messages"], {"operator steps": counts["operator steps"]}
+    return {"faults": steps, "published": messages, "handled": messages, "lost": 0}
 
 
 def _tables(servers: Path, directory: Path, seed: int) -> Counts:
@@ -432,6 +440,14 @@ SUITES: tuple[Suite[Any], ...] = (
         6,
         _following,
         _postgres,
+    ),
+    Suite(
+        "postgres-wal-operators",
+        "restores, changed publications and migrations while a capture runs, is behind or is stopped, on Postgres 18 "
+        "and 15 in turn: each message equals that of a reader without lag, or the gap is reported",
+        4,
+        _operators,
+        nullcontext,
     ),
     Suite(
         "postgres-wal-tables",
