@@ -16,7 +16,7 @@ import math
 import time
 from collections.abc import Collection, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, cast
 
 from streamfw.broker import Health, Subscription, Waiting
 from streamfw.brokerkit.cancellation import ended
@@ -102,14 +102,14 @@ class _Member:
 class Limited(RowSource):
     """A base for a source of any form whose group has permits. It claims only while it has some."""
 
-    store: tuple[object, Database, Queues]
     _member: _Member
     _sharing: Sequence[asyncio.Task[None]] = ()
 
     async def begin(self) -> None:
         """Join the group. Raises `BrokerError`."""
         assert self.subscription.permits is not None
-        self._member = _Member(self.store[1], self.subscription, self.subscription.permits, self._lease)
+        _, database, _ = cast(LeaseSource, self).store  # every form has it
+        self._member = _Member(database, self.subscription, self.subscription.permits, self._lease)
         self._trouble = Trouble(self._table.log, "renewing this process's share of a limit")
         try:
             await self._member.exchange()

@@ -21,7 +21,6 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from streamfw.brokerkit import header_column
 from streamfw.errors import BrokerRefused
 from streamfw.message import Outgoing, Unique
 from streamfw.unique import placement
@@ -119,7 +118,7 @@ class UniqueKeys:
                 return old.id
         sql = f"update streamfw_message set {_AGAIN}, attempts = 0, recovered = 0, "
         sql += "message_id = ?, headers = ?, body = ? where id = ?"
-        content = message.message_id, header_column.encode(message.headers), message.body
+        content = message.message_id, self._dialect.stored_headers(message), message.body
         await self._session.many(sql, [(*content, old.id)])
         fresh[old.consumer] = old.id
         return new

@@ -3,12 +3,13 @@
 import asyncio
 import sqlite3
 from contextlib import AsyncExitStack, closing
+from types import SimpleNamespace
 
 import pytest
 
 from streamfw import App, Limit, subscriber
 from streamfw.broker import Settlement, Subscription
-from streamfw.errors import BrokerError, Duplicate, Unavailable
+from streamfw.errors import Duplicate, Unavailable
 from streamfw.outcome import ACK
 from streamfw.sql.permits import _Member
 from streamfw.sql.unique import sweep
@@ -121,7 +122,6 @@ async def test_an_open_transaction_stops_only_its_key(site):
     async with App(broker=f"{site.url}&command_timeout=2").running() as app:
         await app.publish_unique("q", 1, "u")
         site.sql("delete from streamfw_message")
-        await asyncio.sleep(0.1)
         with site.connect() as using:
             await app.publish_unique("q", 2, "u", using=using)
             same = [asyncio.create_task(app.publish_unique("q", 0, "u")) for _ in range(5)]
@@ -184,7 +184,7 @@ async def test_without_the_migration_only_the_new_features_fail(site, caplog):
         await app.connection().expect([Subscription("q", "a"), Subscription("q", "b")])
         assert await waiting(app, "b") == [1]
         assert "run `streamfw mysql migrate`" in caplog.text
-        with pytest.raises((BrokerError, Unavailable), match="streamfw mysql migrate"):
+        with pytest.raises(Unavailable, match="streamfw mysql migrate"):
             await app.publish_unique("q", 2, "u")
         assert len(await migrate(broker)) == 2
         assert (await app.publish_unique("q", 2, "u")).how == "new"
@@ -210,3 +210,19 @@ async def test_a_process_that_loses_its_permit_hands_its_messages_over(site, mon
         go_on.set()
         await eventually(lambda: len(seen) == 5)
     assert seen == ["first", *["second"] * 4]
+
+
+@on_mysql
+async def test_a_transaction_holds_its_key_beyond_the_lease(site):
+    async with site.app().running() as app:
+        limits = SimpleNamespace(total=None, by_key=True)
+        source = await app.connection().open(Subscription("q", "g", permits=limits, transactional=True))
+        for number, key in enumerate("aab"):
+            await app.publish("q", number, key=key)
+        (first, running, _) = site.sql("select id from streamfw_message order by id")
+        site.sql(f"update streamfw_message set token = 1, leased_until = 1 where id = {running}")
+        with site.connect() as handler:
+            handler.cursor().execute(f"select id from streamfw_message where id = {running} for update")
+            assert [one.key for one in await source.fetch(10, 10**6)] == ["b"]
+        assert (await source.fetch(10, 10**6))[0].id == first
+        await source.close()
