@@ -47,7 +47,8 @@ class Returned:
                 for address, key in zip(lease.addresses, lease.keys, strict=True):
                     if address < first.get(key.name, 0):
                         first[key.name] = address
-        self._seen, self._state, found = seen, state, []
+        self._seen, self._state = seen, state
+        found: list[int] = []
         for key in () if self._replica.paused else keys:
             end = self._leased_from[key.name]
             found += takewhile(lambda one: one < end and one in tried, key.waiting)  # noqa: B023 - used at once

@@ -33,5 +33,5 @@ class Budget:
 
     def release(self) -> None:
         """Give up the share of this task, if it has one."""
-        if self._shares and self._shares.pop(asyncio.current_task(), None):
+        if self._shares and self._shares.pop(asyncio.current_task(), 0):
             self._freed.set()

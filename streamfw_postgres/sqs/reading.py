@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from copy import copy
 from itertools import accumulate
-from typing import Final
+from typing import Final, cast
+
+from asyncpg import Record
 
 from streamfw.broker import Position
 from streamfw.brokerkit.combining import Combined
@@ -36,7 +38,7 @@ class QueueLog(OpenLog):
 
     async def _read_small(self, addresses: Sequence[int]) -> list[SharedDelivery | int | None]:
         rows = await self.table.fetch(_READ, f"{{{','.join(map(str, addresses))}}}")
-        small = self._deliveries([row[:6] for row in rows], Claim(0, 0.0))
+        small = self._deliveries(cast("list[Record]", [row[:6] for row in rows]), Claim(0, 0.0))
         sizes = {row[0]: row[6] for row in rows} if len(small) < len(rows) else {}
         found = [small.get(address) or sizes.get(address) for address in addresses]
         return found if len(set(addresses)) == len(found) else list(map(copy, found))  # each caller changes its own

@@ -51,7 +51,8 @@ _INTERVAL: Final = re.compile(
     r"P(?:(-?\d+)Y)?(?:(-?\d+)M)?(?:(-?\d+)D)?(?:T(?:(-?\d+)H)?(?:(-?\d+)M)?(?:(-?[\d.]+)S)?)?"
 ).fullmatch
 _QUOTED: Final = r'"((?:[^"\\]++|\\.)*+)"'
-_PAIR: Final = re.compile(rf"{_QUOTED}=>(?:{_QUOTED}|NULL)", re.DOTALL)
+# Without the look behind, each escaped quote would begin another search to the end.
+_PAIR: Final = re.compile(rf"(?<!\\){_QUOTED}=>(?:{_QUOTED}|NULL)", re.DOTALL)
 _TOKENS: Final = {mark: re.compile(rf"{_QUOTED}|[{{}}]|[^{{}}{mark}]+", re.DOTALL).finditer for mark in ",;"}
 _ESCAPE: Final = re.compile(r"\\(.)", re.DOTALL)
 _encode: Final = msgspec.json.encode
@@ -125,7 +126,7 @@ def amount(raw: bytes) -> Decimal:
     decimal places, or none."""
     sign = "-" if b"-" in raw or b"(" in raw else ""
     groups = re.findall("[0-9]+", raw.decode())
-    return Decimal(f"{sign}{''.join(groups)}E{-2 if len(groups) > 1 and len(groups[-1]) == 2 else 0}")
+    return decimal_of(f"{sign}{''.join(groups)}E{-2 if len(groups) > 1 and len(groups[-1]) == 2 else 0}")
 
 
 def _text(raw: bytes) -> str:

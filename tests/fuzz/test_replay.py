@@ -5,6 +5,8 @@ from importlib import import_module
 
 import pytest
 
+from streamfw_postgres.wal.values import hstore
+
 from .inputs import FINDS, TARGETS, bounded, seeds_of
 
 
@@ -26,3 +28,8 @@ def test_a_find_gives_a_value_or_one_of_our_errors(find):
         assert tracemalloc.get_traced_memory()[1] < 32 << 20
     finally:
         tracemalloc.stop()
+
+
+def test_escaped_quotes_take_linear_time():
+    with bounded():
+        assert hstore(b'"a"=>"b\\\\", "c"=>NULL, "' + b'\\"' * 200_000) == {"a": "b\\", "c": None}
