@@ -20,7 +20,8 @@ def unhonoured(d: Declaration, capabilities: Capabilities, broker: Broker) -> li
     if d.transactional is True and not capabilities.transactions:
         wrong.append(
             "transactional=True: no transaction can settle the messages of this source; "
-            f"transactional={d.broker!r} runs the handler in one of its broker, where an inbox makes it happen once"
+            f"transactional={d.broker!r} runs the handler in one of its broker, where an inbox makes it happen once; "
+            f"the setting store = {d.broker!r} does both"
             if broker.capabilities.transactions and broker.offers(Transactions)
             else f"transactional=True: the broker has no transactions{SET_STORE}"
         )

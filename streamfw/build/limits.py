@@ -55,6 +55,6 @@ class LimitUse:
         for limit in self._named:
             if limit.store not in stores:
                 here = ", ".join(stores) or "none"
-                yield f"limit={limit!r}: store= needs the name of a database or of a broker in memory (here: {here})"
+                yield f"limit={limit!r}: store= needs the name of a broker on a database or in memory (here: {here})"
             elif limit.store != self._keeper:
                 yield f"limit={limit!r}: the rates of a subscriber have one store, and another names {self._keeper!r}"
