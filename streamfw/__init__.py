@@ -41,6 +41,7 @@ if _typing.TYPE_CHECKING:
     from .router import Router
     from .scheduling.decorators import cron, every
     from .shared.options import Shared
+    from .tables.options import QueueTable
 
 __all__ = [
     "TOMBSTONE",
@@ -67,6 +68,7 @@ __all__ = [
     "PublishError",
     "PublishMiddleware",
     "Publisher",
+    "QueueTable",
     "Retry",
     "Router",
     "Shared",
@@ -94,6 +96,7 @@ _NAMES = {
     "declaration": "Batch SharedCommit subscriber",
     "limit": "Limit",
     "shared.options": "Shared",
+    "tables.options": "QueueTable",
     "scheduling.decorators": "cron every",
 }
 _MODULES = {name: module for module, names in _NAMES.items() for name in names.split()}

@@ -1,87 +1,100 @@
-"""Compares a `QueueTable` with the real table. Each mistake names what is wrong, and how to mend it."""
+"""Reads the facts of a service's table, and checks it. The rules here are those that only MySQL has."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+import re
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import dropwhile
 from typing import Final, cast
 
+from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused
 from streamfw.sql.database import Session
-from streamfw.sql.layout import Layout, missing_columns
+from streamfw.sql.own_layout import OwnLayout
+from streamfw.tables import rules
+from streamfw.tables.decoding import RowBodies
+from streamfw.tables.facts import Index, Reference, TableFacts
 from streamfw.tables.options import WRITTEN, QueueTable
 from streamfw.tables.placeholders import filled
 
-from .columns import BLOBS, FACTS, INTEGERS, TEXTS, TIMES, TypedColumn
+from .columns import FACTS, TypedColumn
 from .database import MySqlDatabase
-from .dialect import MariaDbDialect, MySqlDialect, dialect_of
+from .dialect import MariaDbDialect, dialect_of
 
-__all__ = ["publishers_layout", "read_layout", "refuse"]
+__all__ = ["publishers_layout", "subscribers_layout"]
 
-_TYPES: Final[Mapping[str, Iterable[str]]] = {
-    **dict.fromkeys(("leased_until", "due", "created"), TIMES),
-    **dict.fromkeys(("attempts", "priority"), INTEGERS),
-    **dict.fromkeys(("headers", "payload"), ("json", *BLOBS, *TEXTS)),
-    **dict.fromkeys(("done", "dead"), (*TIMES, "tinyint", "bit")),
-    "id": (*INTEGERS, *TEXTS[:2], "binary", "varbinary", "uuid", "decimal", "date", *TIMES, "enum"),
-    "token": ("bigint",),
-    "error": TEXTS,
-}
+# Values of these types cannot be sent back exactly, or have no index as a whole.
+_NO_IDS: Final = re.compile(r"float|double|bit|set|json|.*(text|blob)")
 _OF_TABLE: Final = "where table_schema = ? and table_name = ?"
 # MariaDB's type JSON is text with this constraint.
 _JSON: Final = """select constraint_name from information_schema.check_constraints
 where constraint_schema = ? and table_name = ? and check_clause = concat('json_valid(`', constraint_name, '`)')"""
-_REFERENCES: Final = """select table_name, delete_rule from information_schema.referential_constraints
-where constraint_schema = ? and referenced_table_name = ?"""
+_REFERENCES: Final = """select table_name, delete_rule in ('RESTRICT', 'NO ACTION')
+from information_schema.referential_constraints where unique_constraint_schema = ? and referenced_table_name = ?"""
 
 
-def refuse(table: QueueTable, mistakes: Iterable[str]) -> None:
-    """Raise `BrokerRefused` if there are any mistakes."""
+def _refuse(table: QueueTable, mistakes: Iterable[str]) -> None:
     if text := "; ".join(mistakes):
         raise BrokerRefused(f"MySQL: table {table.table!r}: {text}")
 
 
-async def _columns(session: Session, table: QueueTable, in_utc: bool) -> tuple[Layout, Sequence[str]]:
+@contextmanager
+def _tried(table: QueueTable, what: str) -> Generator[None, None, None]:
+    try:
+        yield
+    except BrokerRefused as error:
+        _refuse(table, [f"{what} is refused: {str(error).removeprefix('MySQL: a statement: ')}"])
+
+
+async def publishers_layout(session: Session, table: QueueTable, whole: bool = False) -> OwnLayout:
+    """See `ReadLayout`. `whole`: also read the indexes and the foreign keys."""
     ((current, version),) = await session.rows("select database(), version()")
     dialect, place = dialect_of(version), await _place(session, table, current)
+    json = {row[0] for row in await session.rows(_JSON, place)} if isinstance(dialect, MariaDbDialect) else set()
     sql = f"select {FACTS} from information_schema.columns {_OF_TABLE} order by ordinal_position"
-    columns = {one.name: one for one in (TypedColumn(dialect, facts) for facts in await session.rows(sql, place))}
-    for (name,) in await session.rows(_JSON, place) if isinstance(dialect, MariaDbDialect) else ():
-        if name in columns:
-            columns[name].base = "json"
-    refuse(table, missing_columns(table, list(columns)))
-    roles = [*(("id", name) for name in table.ids), *table.roles.items()]
-    refuse(table, (f"{r}={name!r}: {one}" for r, name in roles for one in _of_column(r, columns[name], in_utc)))
-    return Layout(dialect, table, ".".join(map(dialect.quoted, place)), columns, table.name), place
+    found = [[one.decode() if isinstance(one, bytes) else one for one in row] for row in await session.rows(sql, place)]
+    columns = {row[0]: TypedColumn(dialect, row, row[0] in json) for row in found}
+    references = await session.rows(_REFERENCES, place) if whole else ()
+    facts = TableFacts(
+        is_view=False,
+        columns={name: column.facts for name, column in columns.items()},
+        indexes=await _indexes(session, place) if whole else [],
+        references=[Reference(other, bool(forbids)) for other, forbids in references],
+    )
+    _refuse(table, rules.column_mistakes(table, facts))
+    return OwnLayout(dialect, table, ".".join(map(dialect.quoted, place)), columns, facts)
 
 
-async def publishers_layout(session: Session, table: QueueTable) -> Layout:
-    """See `ReadLayout`."""
-    return (await _columns(session, table, in_utc=True))[0]
-
-
-async def read_layout(database: MySqlDatabase, session: Session, table: QueueTable) -> Layout:
-    """Return the layout for a subscriber. Raises `BrokerRefused`, which names what is wrong."""
-    dialect, (layout, place) = database.dialect, await _columns(session, table, database.login.in_utc)
-    indexes, unique = await _indexes(session, place)
-    by_id = next((name for name in unique if set(indexes[name]) <= set(table.ids)), None)
-    if by_id is None:
-        refuse(table, [f"no unique index says that id={table.id!r} identifies one row: name the key, or create one"])
-    inside = {*table.ids, *indexes.get("PRIMARY", ())}
-    outside = [one for name, one in cast("Mapping[str, TypedColumn]", layout.columns).items() if name not in inside]
-    outside.sort(key=lambda one: one.base not in (*INTEGERS, *TIMES))
-    layout.use_indexes(by_id, None, outside[0].sql if outside else None)
-    if index := _missing_index(layout, indexes):
-        database.log.warning("table %r has no index for its claims, so each may read all rows: %s", table.table, index)
-    for column in (cast(TypedColumn, layout.roles[role]) for role in ("done", "dead") if role in layout.roles):
-        if column.flag and column.nullable:
-            text = "table %r: no index serves claims while the flag %r may be null: make it `not null default 0`"
-            database.log.warning(text, table.table, column.name)
-    refuse(table, _deletions(table, await session.rows(_REFERENCES, place)))
-    for what, sql in _statements(dialect, layout):
-        try:
+async def subscribers_layout(
+    database: MySqlDatabase, session: Session, subscription: Subscription, decoder: RowBodies | None
+) -> OwnLayout:
+    """See `SqlConnection.layout_of`."""
+    table, ordered, log = subscription.source, subscription.ordered_by is not None, database.log
+    assert isinstance(table, QueueTable)
+    layout = await publishers_layout(session, table, whole=True)
+    facts = layout.facts
+    reading = rules.Reading(table, facts, subscription, _index(layout, "keys", rules.index_columns(table, True)))
+    mistakes = rules.subscriber_mistakes(
+        reading, log, tolerated=[rules.indexed_keys], skipped=["growing_ids", "indexed_keys"]
+    )
+    _refuse(table, [*_of_columns(layout, database.login.in_utc), *mistakes])
+    inside = {*table.ids, *next((one.columns for one in facts.indexes if one.name == "PRIMARY"), ())}
+    outside = [column for name, column in layout.columns.items() if name not in inside]
+    outside.sort(key=lambda one: one.facts.kind not in ("integer", "timestamp"))
+    layout.use_indexes(cast(Index, facts.unique_index(table.ids)).name, None, outside[0].sql if outside else None)
+    for what, sql in _statements(layout):
+        with _tried(table, what):
             await session.rows(sql, [None] * sql.count("?"))
-        except BrokerRefused as error:
-            refuse(table, [f"{what} is refused: {str(error).removeprefix('MySQL: a statement: ')}"])
+    with _tried(table, "query="):
+        mistakes = await layout.choose_body(session, ordered, decoder)
+    _refuse(table, mistakes)
+    if (wanted := _missing_index(layout, ordered)) is not None:
+        rules.warn_of_index(table, log, _index(layout, "claims", wanted))
+    for column in (layout.roles[role].facts for role in ("done", "dead") if role in layout.roles):
+        if column.is_flag and column.nullable:
+            text = "table %r: no index serves claims while the flag %r may be null: make it `not null default 0`"
+            log.warning(text, table.table, column.name)
     return layout
 
 
@@ -91,9 +104,9 @@ async def _place(session: Session, table: QueueTable, current: str) -> Sequence[
         sql = f"select engine from information_schema.tables {_OF_TABLE}"
         for (engine,) in await session.rows(sql, place) if len(place) == 2 else ():
             if engine is None:
-                refuse(table, ["it is a view, whose rows cannot be held: name the table itself"])
+                _refuse(table, ["it is a view, whose rows cannot be held: name the table itself"])
             if engine != "InnoDB":
-                refuse(table, [f"its engine {engine} has no row locks: run `alter table .. engine=InnoDB`"])
+                _refuse(table, [f"its engine {engine} has no row locks: run `alter table .. engine=InnoDB`"])
             return place
     raise BrokerRefused(
         f"MySQL: there is no table {table.table!r} in {current!r}: check its spelling and case and the user's rights, "
@@ -101,68 +114,62 @@ async def _place(session: Session, table: QueueTable, current: str) -> Sequence[
     )
 
 
-def _of_column(role: str, column: TypedColumn, in_utc: bool) -> Iterator[str]:
-    cleared = role in ("leased_until", "token") or (role in ("done", "dead") and not column.flag)
-    if column.base not in _TYPES.get(role, [column.base]):
-        yield f"the column has the type {column.type}, and one of {', '.join(_TYPES[role])} is needed"
-    elif cleared and not column.nullable:
-        yield "it is null while it does not apply: drop its `not null`"
-    elif role == "id" and column.nullable:
-        yield "the column may be null, and such a row could not be found again: add `not null`"
-    elif role in WRITTEN and column.generated:
-        yield "the column is generated, and has to be written"
-    elif role in (*WRITTEN, "id", "order") and "on update" in column.extra:
-        yield "each claim would change it: drop its `on update`"
-    elif role == "due" and column.base == "datetime" and "current_timestamp" in column.default and not in_utc:
-        yield "its default is local time, and we read UTC: make it a timestamp, or use default (utc_timestamp(6))"
+def _of_columns(layout: OwnLayout, in_utc: bool) -> Iterator[str]:
+    for role, name in layout.table.columns:
+        column = cast(TypedColumn, layout.columns[name])
+        if role == "id" and _NO_IDS.fullmatch(column.base):
+            yield f"id={name!r}: the column has the type {column.facts.type}, by which a row cannot be found again"
+        elif role in (*WRITTEN, "id", "order") and "on update" in column.extra:
+            yield f"{role}={name!r}: each claim would change it: drop its `on update`"
+        elif role == "due" and column.base == "datetime" and "current_timestamp" in column.default and not in_utc:
+            yield (
+                f"due={name!r}: its default is local time, and we read UTC: make it a timestamp, or use "
+                "default (utc_timestamp(6))"
+            )
 
 
-async def _indexes(session: Session, place: Sequence[str]) -> tuple[dict[str, list[str | None]], list[str]]:
-    """Return the columns of each index, with None for a prefix or an expression, and the names of the unique ones."""
+async def _indexes(session: Session, place: Sequence[str]) -> list[Index]:
     sql = f"select * from information_schema.statistics {_OF_TABLE} order by index_name <> 'PRIMARY', seq_in_index"
-    indexes, unique = dict[str, list[str | None]](), []
+    indexes: dict[str, Index] = {}
     for found in await session.named(sql, place):
         part = {key.lower(): value for key, value in found.items()}
         if part["index_type"] == "BTREE" and part.get("is_visible") != "NO" and part.get("ignored") != "YES":
             name, whole = str(part["index_name"]), part["column_name"] and not part["sub_part"]
-            indexes.setdefault(name, []).append(str(part["column_name"]) if whole else None)
-            if part["non_unique"] == 0:
-                unique.append(name)
-    return indexes, unique
+            index = indexes.setdefault(name, Index(name, part["non_unique"] == 0, False, []))
+            index.columns.append(str(part["column_name"]) if whole else None)
+    return list(indexes.values())
 
 
-def _missing_index(layout: Layout, indexes: Mapping[str, list[str | None]]) -> str | None:
-    """Return the statement for an index, unless one leads to the unfinished rows or has their order."""
-    table = layout.table
-    fixed = [name for name in (table.queue, table.done, table.dead) if name]
-    order = [name for name in dict.fromkeys((table.priority, table.order, *table.ids)) if name]
-    useful = [table.queue, table.done] if table.queue or table.done else [order[0], table.due, table.dead]
-    if table.where or any(columns[0] and columns[0] in useful for columns in indexes.values()):
-        return None
-    wanted = ", ".join(layout.columns[name].sql for name in (*fixed, *order))
-    return f"create index streamfw_claims on {layout.sql} ({wanted})".replace("\0", "?")
+def _missing_index(layout: OwnLayout, ordered: bool) -> list[str] | None:
+    """Return the columns for an index, unless one leads to the open rows in the order of claims. The optimizer cannot
+    say, because it scans any small table."""
+    table, indexes = layout.table, layout.facts.indexes
+    fixed = [name for name in (table.queue, table.status, table.done, table.dead) if name]
+    order = [name for name in (table.priority, None if ordered else table.due, table.order) if name] or [table.ids[0]]
+    tested = re.findall(r"\w+", table.where or "")
+    narrowing = {table.queue, table.status, table.done} - {None}
+    for index in indexes:
+        columns = [*index.columns, *indexes[0].columns]  # each index ends with the primary key
+        rest = list(dropwhile(lambda name: name not in order and name in (*fixed, *tested), columns))
+        if rest[: len(order)] == order and (not narrowing or columns[0] in (*fixed, *tested)):
+            return None
+    return list(dict.fromkeys([*fixed, *order, *table.ids]))
 
 
-def _deletions(table: QueueTable, references: Sequence[Sequence[str]]) -> Iterator[str]:
-    for other, rule in references if table.done is None and table.on_done is None else ():
-        if rule in ("RESTRICT", "NO ACTION"):
-            yield f"finished rows are deleted, which a foreign key of {other!r} forbids: add a column for done="
-        elif table.dead is None and table.on_dead is None:
-            yield f"deleting a dead row would change {other!r} by its foreign key: add a column for dead= or done="
+def _index(layout: OwnLayout, purpose: str, names: Sequence[str]) -> str:
+    columns = ", ".join([layout.columns[name].sql for name in names])
+    return f"create index streamfw_{purpose} on {layout.sql} ({columns})".replace("\0", "?")
 
 
-def _statements(dialect: MySqlDialect, layout: Layout) -> Iterator[tuple[str, str]]:
+def _statements(layout: OwnLayout) -> Iterator[tuple[str, str]]:
     """Yield statements without an effect, by which the server checks the service's SQL and the user's rights."""
     table = layout.table
     yield "where=" if table.where else "reading", f"select * from {layout.sql} where {layout.wanted} limit 0 for update"
     if written := [f"{one.sql} = {one.sql}" for role, one in layout.roles.items() if role in WRITTEN]:
         yield "updating", f"update {layout.sql} set {', '.join(written)} where false"
-    if table.done is None and table.on_done is None:
+    if table.deletes:
         yield "deleting", f"delete from {layout.sql} where false"
-    if table.query is not None:
-        query = f"select * from (\n{dialect.verbatim(table.query)}\n) joined limit 0"
-        yield "query=", f"with claimed as (select * from {layout.sql} where false) {query}"
     for option in ("on_done", "on_retry", "on_dead"):
         sql = getattr(table, option)
         if sql is not None and not sql.lstrip().lower().startswith("call"):
-            yield f"{option}=", f"explain {filled(dialect.verbatim(sql), lambda _: '?')}"
+            yield f"{option}=", f"explain {filled(layout.dialect.verbatim(sql).strip().rstrip(';'), lambda _: '?')}"

@@ -2,89 +2,94 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta
+import re
+from collections.abc import Mapping
+from datetime import datetime
 from typing import Final
 
-import msgspec
-
+from streamfw.bodies.row_types import Wanted
 from streamfw.sql.database import Record
-from streamfw.sql.layout import Column
+from streamfw.sql.own_columns import OwnColumn, duration_in
+from streamfw.tables.facts import ColumnFacts, Kind
 
-from .dialect import MySqlDialect
+from .dialect import MySqlDialect, literal
 
-__all__ = ["BLOBS", "FACTS", "INTEGERS", "TEXTS", "TIMES", "TypedColumn"]
+__all__ = ["FACTS", "TypedColumn"]
 
-INTEGERS: Final = {"bigint": 63, "int": 31, "mediumint": 23, "smallint": 15, "tinyint": 7}  # with their bits
-TIMES: Final = ("datetime", "timestamp")
-TEXTS: Final = ("varchar", "char", "tinytext", "text", "mediumtext", "longtext")
-BLOBS: Final = ("varbinary", "tinyblob", "blob", "mediumblob", "longblob")
 FACTS: Final = (
     "column_name, data_type, column_type, is_nullable, datetime_precision, character_maximum_length, "
     "character_set_name, column_default, extra"
 )
 """What `TypedColumn` takes from ``information_schema.columns``."""
-_EPOCH, _TICK = datetime(1970, 1, 1), timedelta(microseconds=1)
+_BITS: Final = {"bigint": 63, "int": 31, "mediumint": 23, "smallint": 15, "tinyint": 7}
+_KINDS: Final[Mapping[str, Kind]] = {
+    **dict.fromkeys(_BITS, "integer"),
+    **dict.fromkeys(("decimal", "float", "double"), "number"),
+    **dict.fromkeys(("datetime", "timestamp"), "timestamp"),
+    **dict.fromkeys(("varchar", "char", "tinytext", "text", "mediumtext", "longtext"), "text"),
+    **dict.fromkeys(("binary", "varbinary", "tinyblob", "blob", "mediumblob", "longblob"), "bytes"),
+    "bit": "boolean",
+    "date": "date",
+    "json": "json",
+    "uuid": "uuid",
+    "enum": "enum",
+}
 
 
-class TypedColumn(Column):
-    """See `Column`. Times are in UTC. `base`: the name of its `type`."""
+class TypedColumn(OwnColumn):
+    """See `OwnColumn`. `base`: the name of its type. `is_json`: a constraint of MariaDB says so."""
 
-    def __init__(self, dialect: MySqlDialect, facts: Record) -> None:
-        texts: Record = [one.decode() if isinstance(one, bytes) else one for one in facts]
-        self.name, self.base, self.type, nullable, digits, self._length, self._charset, default, extra = texts
-        super().__init__(dialect.quoted(self.name))
-        self._collation, self.nullable = dialect.collation, nullable == "YES"
-        self.default, self.extra = (default or "").lower(), extra.lower()
-        self.flag, self.step = self.base not in TIMES, 10 ** (6 - (digits or 0))
-        self.generated = "virtual" in self.extra or "stored" in self.extra
-        self.binary = self.base in (*BLOBS, "binary")
-        self._largest = 2 ** (INTEGERS.get(self.base, 63) + ("unsigned" in self.type)) - 1
+    def __init__(self, dialect: MySqlDialect, found: Record, is_json: bool) -> None:
+        name, self.base, type, nullable, digits, length, self._charset, default, extra = found
+        self._dialect, self.default, self.extra = dialect, (default or "").lower(), extra.lower()
+        kind = "json" if is_json else "uuid" if type == "char(32)" else _KINDS.get(self.base, "other")
+        labels = re.findall(r"'((?:[^']|'')*)'", type) if kind == "enum" else []
+        facts = ColumnFacts(
+            name=name, type=type, kind=kind, nullable=nullable == "YES", length=length,
+            has_default=default not in (None, "NULL") or "auto_increment" in self.extra,
+            generated="virtual" in self.extra or "stored" in self.extra,
+            largest=2 ** (_BITS.get(self.base, 63) + ("unsigned" in type)) - 1,
+            labels=[label.replace("''", "'") for label in labels],
+        )  # fmt: skip
+        super().__init__(dialect.quoted(name), facts)
+        if kind == "timestamp":
+            self.step = 10 ** (6 - (digits or 0))
 
-    def stored(self, time: int) -> object:
-        """See `Column.stored`. The server would round up."""
-        return _EPOCH + (time - time % self.step) * _TICK
+    def literal(self, value: str | int) -> str:
+        """See `OwnColumn.literal`."""
+        return literal(value)
 
-    def time(self, value: object) -> int | None:
-        """See `Column.time`."""
-        return (value - _EPOCH) // _TICK if isinstance(value, datetime) else None
+    def _timestamp(self, time: datetime) -> object:
+        """The server would round up."""
+        return time.replace(microsecond=time.microsecond - time.microsecond % self.step)
 
-    def plain(self, value: object) -> object:
-        """See `Column.plain`."""
-        if isinstance(value, datetime):
-            return value.replace(tzinfo=UTC)
-        if self.base == "json" and isinstance(value, str):
-            return msgspec.Raw(value)
-        return int.from_bytes(value) if self.base == "bit" and isinstance(value, bytes) else value
+    def plain(self, value: object, wanted: Wanted) -> object:
+        """See `OwnColumn.plain`."""
+        if self.base == "bit" and isinstance(value, bytes):
+            value = int.from_bytes(value)
+        if self.facts.type == "tinyint(1)" and value in (0, 1) and int not in wanted:
+            return bool(value)
+        return super().plain(value, wanted)
 
     def taken(self, value: object) -> object:
-        """See `Column.taken`."""
-        if self.base in TIMES and isinstance(value, str):
-            time = datetime.fromisoformat(value)
-            return time.astimezone(UTC).replace(tzinfo=None) if time.tzinfo else time
-        if self.base == "json" and isinstance(value, str | int | float):
-            return msgspec.json.encode(value).decode()
-        return super().taken(value)
+        """See `OwnColumn.taken`."""
+        span = duration_in(value) if self.base == "time" and isinstance(value, str) else None
+        return super().taken(value) if span is None else span
 
     def fitted(self, value: object) -> object:
         """See `Column.fitted`. The length of a text type counts bytes."""
-        if isinstance(value, int):
-            return min(value, self._largest)
-        if not isinstance(value, str) or self.base not in TEXTS:
-            return value
+        if not isinstance(value, str) or self.facts.kind not in ("text", "uuid"):
+            return super().fitted(value)
         text = value if self._charset == "utf8mb4" else value.encode("ascii", "backslashreplace").decode()
-        return text[: self._length] if "char" in self.base else text.encode()[: self._length].decode(errors="ignore")
+        length = self.facts.length
+        return text[:length] if "char" in self.base else text.encode()[:length].decode(errors="ignore")
 
     @property
     def counted(self) -> str:
         """See `Column.counted`."""
-        return f"least(coalesce({self.sql}, 0), {self._largest - 1}) + 1"
+        return f"least(coalesce({self.sql}, 0), {self.facts.largest - 1}) + 1"
 
     @property
     def exact(self) -> str:
         """See `Column.exact`."""
-        return f"convert({self.sql} using utf8mb4) collate {self._collation}" if self._charset else self.sql
-
-    @property
-    def unset(self) -> str:
-        """See `Column.unset`. This form can use an index."""
-        return f"{self.sql} = 0" if self.flag and not self.nullable else super().unset
+        return f"convert({self.sql} using utf8mb4) collate {self._dialect.collation}" if self._charset else self.sql

@@ -8,16 +8,15 @@ from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused
 from streamfw.sql.connection import SqlConnection
 from streamfw.sql.inserts import Inserts
-from streamfw.sql.layout import Layout
+from streamfw.sql.own_layout import OwnLayout
 from streamfw.sql.permits import Limited, has_permits
 from streamfw.sql.rows import SqlRows
 from streamfw.sql.schema import statements
 from streamfw.store.sql import SqlStore
 from streamfw.tables.decoding import RowBodies
-from streamfw.tables.options import QueueTable
 from streamfw.tables.source import RowSource
 
-from .catalog import read_layout, refuse
+from .catalog import subscribers_layout
 from .database import MySqlDatabase
 from .queues import PacketQueues
 from .rowlock import LockSource, locks_rows
@@ -57,15 +56,16 @@ class MySqlConnection(SqlStore, SqlConnection):
                 raise
             self.database.log.warning("%s. Only unique messages and limits over all processes need them", error)
 
-    async def layout_of(self, table: QueueTable) -> Layout:
+    async def layout_of(self, subscription: Subscription) -> OwnLayout:
         """See `SqlConnection.layout_of`."""
-        return await self.database.read(lambda session: read_layout(self.database, session, table))
+        decoder = self._decoders.get((subscription.name, subscription.group))
+        return await self.database.read(
+            lambda session: subscribers_layout(self.database, session, subscription, decoder)
+        )
 
     def new_source(self, subscription: Subscription, rows: SqlRows, lease: float) -> RowSource:
         """See `SqlConnection.new_source`."""
-        settings, table = self._settings, rows.layout.table
-        if (decoder := self._decoders.get((subscription.name, subscription.group))) and table.query is None:
-            refuse(table, decoder.mistakes(rows.layout.columns))
+        settings = self._settings
         if not locks_rows(subscription, settings.form):
             return super().new_source(subscription, rows, lease)
         kind = _LimitedLockSource if has_permits(subscription) else LockSource

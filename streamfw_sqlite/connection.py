@@ -6,21 +6,18 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from streamfw.broker import Subscription
-from streamfw.errors import BrokerRefused, PublishError, Rejected
+from streamfw.errors import PublishError, Rejected
 from streamfw.message import Outgoing
 from streamfw.sql.connection import SqlConnection, check_format
 from streamfw.sql.database import Session
 from streamfw.sql.inserts import Inserts
-from streamfw.sql.layout import Layout
-from streamfw.sql.rows import SqlRows
+from streamfw.sql.own_layout import OwnLayout
 from streamfw.sql.schema import statements
 from streamfw.store.sql import SqlStore
 from streamfw.tables.decoding import RowBodies
-from streamfw.tables.options import QueueTable
-from streamfw.tables.source import RowSource
 
 from .database import SqliteDatabase
-from .own_tables import read_layout
+from .own_tables import subscribers_layout
 from .session import SqliteDialect
 from .settings import Settings
 from .transaction import HandlerConnection
@@ -59,16 +56,10 @@ class SqliteConnection(SqlStore, SqlConnection):
         if await self.database.read(_missing_steps):
             await self.database.write(migrate)
 
-    async def layout_of(self, table: QueueTable) -> Layout:
+    async def layout_of(self, subscription: Subscription) -> OwnLayout:
         """See `SqlConnection.layout_of`."""
-        return await self.database.read(lambda session: read_layout(session, table))
-
-    def new_source(self, subscription: Subscription, rows: SqlRows, lease: float) -> RowSource:
-        """See `SqlConnection.new_source`."""
-        table, decoder = rows.layout.table, self._decoders.get((subscription.name, subscription.group))
-        if decoder and table.query is None and (mistakes := decoder.mistakes(rows.layout.columns)):
-            raise BrokerRefused(f"QueueTable({table.table!r}): {'; '.join(mistakes)}")
-        return super().new_source(subscription, rows, lease)
+        decoder = self._decoders.get((subscription.name, subscription.group))
+        return await self.database.read(lambda session: subscribers_layout(session, subscription, decoder))
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `Connection.publish`."""

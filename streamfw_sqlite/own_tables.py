@@ -1,164 +1,145 @@
-"""Reads and checks a table of the service. Its declared types say how it stores times."""
+"""Reads the facts of a service's table, and checks it."""
 
 from __future__ import annotations
 
-import math
+import logging
+import re
 import sqlite3
-from collections.abc import Iterator, Mapping
-from datetime import UTC, datetime, timedelta
-from typing import Final, NamedTuple
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
+from typing import Final
 
-import msgspec
-
+from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused
-from streamfw.sql.database import SECOND, Session
-from streamfw.sql.layout import Column, Layout, missing_columns
+from streamfw.sql.database import Session
+from streamfw.sql.own_layout import OwnLayout
+from streamfw.tables import rules
+from streamfw.tables.decoding import RowBodies
+from streamfw.tables.facts import Index, Reference, TableFacts
 from streamfw.tables.options import QueueTable
 from streamfw.tables.placeholders import filled
 
+from .columns import DeclaredColumn, column_facts
 from .errors import code_of
 from .session import SqliteDialect
 
-__all__ = ["read_layout"]
+__all__ = ["read_layout", "subscribers_layout"]
 
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-
-
-class _Declared(NamedTuple):
-    type: str
-    required: bool
-    default: str | None
-    in_key: int
-    generated: int
+log = logging.getLogger("streamfw.sqlite")
+_DEFINITIONS: Final = "select type, name, sql from sqlite_master where tbl_name = ? collate nocase and sql is not null"
+_COLUMNS: Final = 'select name, type, "notnull", dflt_value, pk, hidden from pragma_table_xinfo(?) where hidden <> 1'
+_REFERENCES: Final = """select m.name, f.on_delete in ('NO ACTION', 'RESTRICT')
+from sqlite_master m, pragma_foreign_key_list(m.name) f where m.type = 'table' and f."table" = ? collate nocase"""
 
 
-class _Seconds(Column):
-    """Seconds since 1970. Zero marks nothing."""
-
-    def stored(self, time: int) -> object:
-        return time / SECOND
-
-    def time(self, value: object) -> int | None:
-        if not isinstance(value, str):
-            return int(value * SECOND) if isinstance(value, int | float) and math.isfinite(value) else None
-        try:
-            read = datetime.fromisoformat(value)
-        except ValueError:
-            return None
-        return (read.replace(tzinfo=read.tzinfo or UTC) - _EPOCH) // timedelta(microseconds=1)
-
-    @property
-    def unset(self) -> str:
-        return f"coalesce({self.sql}, 0) = 0"
+class _Layout(OwnLayout):
+    def blame(self, error: Exception) -> str | None:
+        """A function that raises has no code of its own."""
+        raised = code_of(error) == sqlite3.SQLITE_ERROR and not str(error).startswith("no such")
+        return str(error) if raised else super().blame(error)
 
 
-class _WholeSeconds(_Seconds):
-    step = SECOND
-
-    def stored(self, time: int) -> object:
-        return time // SECOND
+def _refuse(table: QueueTable, mistakes: Sequence[str]) -> None:
+    if mistakes:
+        raise BrokerRefused(f"QueueTable({table.table!r}): {'; '.join(mistakes)}")
 
 
-class _Flag(_WholeSeconds):
-    flag = True
-
-
-class _Boolean(_Flag):
-    def plain(self, value: object) -> object:
-        return bool(value) if value in (0, 1) else value
-
-
-class _Text(_Seconds):
-    """ISO 8601, in UTC unless it has an offset. Its spellings do not sort alike, so SQLite compares them as days."""
-
-    step = 1000
-
-    def stored(self, time: int) -> object:
-        return (_EPOCH + timedelta(microseconds=time)).strftime("%Y-%m-%d %H:%M:%S.%f")
-
-    @property
-    def ordered(self) -> str:
-        return (
-            f"case typeof({self.sql}) when 'text' then julianday({self.sql}) else {self.sql} / 86400.0 + 2440587.5 end"
-        )
-
-    def compared(self, operator: str) -> str:
-        return f"coalesce({self.ordered}, 0) {operator} julianday(?)"
-
-
-class _Datetime(_Text):
-    def taken(self, value: object) -> object:
-        time = self.time(value) if isinstance(value, str) else None
-        return super().taken(value) if time is None else self.stored(time)
-
-
-class _Blob(_Text):
-    binary = True
-
-
-class _Json(_Text):
-    def plain(self, value: object) -> object:
-        try:
-            return msgspec.json.decode(value, type=msgspec.Raw) if isinstance(value, str) else value
-        except msgspec.DecodeError:
-            return value
-
-
-def _column(declared: _Declared, marks: bool) -> type[Column]:
-    if "BOOL" in declared.type:
-        return _Boolean
-    if "INT" in declared.type:
-        return _Flag if marks and (declared.required or declared.default is not None) else _WholeSeconds
-    if any(word in declared.type for word in ("REAL", "FLOA", "DOUB")):
-        return _Seconds
-    if declared.type.startswith(("DATETIME", "TIMESTAMP")):
-        return _Datetime
-    return _Blob if "BLOB" in declared.type else _Json if "JSON" in declared.type else _Text
-
-
-def _mistakes(table: QueueTable, columns: Mapping[str, _Declared], keys: list[set[str]]) -> Iterator[str]:
-    yield from missing_columns(table, list(columns))
-    if not any(key and key <= set(table.ids) for key in keys):
-        yield f"id={table.id!r} is not unique: name the primary key, or add a unique index"
-    for role, name in table.roles.items():
-        if (declared := columns.get(name)) is None:
-            continue
-        if role in ("leased_until", "token") and declared.required:
-            yield f"{role}={name!r} must allow null"
-        if role in ("token", "attempts", "priority") and "INT" not in declared.type:
-            yield f"{role}={name!r} has the type {declared.type or 'none'}: integer is needed"
-        if role in ("leased_until", "due") and "BOOL" in declared.type:
-            yield f"{role}={name!r} is a flag: a time is needed"
-
-
-async def read_layout(session: Session, table: QueueTable) -> Layout:
-    """See `SqlConnection.layout_of`."""
+@contextmanager
+def _tried(table: QueueTable, what: str) -> Generator[None, None, None]:
     try:
-        return await _layout(session, table)
+        yield
     except (sqlite3.OperationalError, sqlite3.ProgrammingError) as error:
         if code_of(error) > sqlite3.SQLITE_ERROR:  # of the file, not of the service's SQL
             raise
-        raise BrokerRefused(f"QueueTable({table.table!r}): {error}") from error
+        raise BrokerRefused(f"QueueTable({table.table!r}): {what} is refused: {error}") from error
 
 
-async def _layout(session: Session, table: QueueTable) -> Layout:
-    """The statements of the service are compiled."""
+async def _indexes(session: Session, name: str) -> list[Index]:
+    sql = """select name, "unique" and not partial, partial from pragma_index_list(?) order by origin <> 'pk'"""
+    indexes = []
+    for index, unique, partial in await session.rows(sql, [name]):
+        parts = await session.rows("select name from pragma_index_info(?) order by seqno", [index])
+        indexes.append(Index(index, bool(unique), bool(partial), [part[0] for part in parts]))
+    return indexes
+
+
+async def read_layout(session: Session, table: QueueTable) -> OwnLayout:
+    """See `ReadLayout`."""
     dialect, name = SqliteDialect(), table.table.removeprefix("main.")
-    sql = 'select name, upper(type), "notnull", dflt_value, pk, hidden from pragma_table_xinfo(?) where hidden <> 1'
-    declared = {row[0]: _Declared(*row[1:]) for row in await session.rows(sql, [name])}
-    keys = [{column for column, one in declared.items() if one.in_key}]
-    for (index,) in await session.rows('select name from pragma_index_list(?) where "unique" and not partial', [name]):
-        keys.append({row[0] for row in await session.rows("select name from pragma_index_info(?)", [index])})
-    if mistakes := list(_mistakes(table, declared, keys)) if declared else ["there is no such table in the file"]:
-        raise BrokerRefused(f"QueueTable({table.table!r}): {'; '.join(mistakes)}")
-    marks = table.done, table.dead
-    columns = {column: _column(one, column in marks)(dialect.quoted(column)) for column, one in declared.items()}
-    for column, one in declared.items():
-        columns[column].generated = bool(one.generated)
-    layout = Layout(dialect, table, dialect.quoted(name), columns, table.name)
-    await session.rows(f"select 1 from {layout.sql} where {layout.wanted} limit 0", layout.values)
-    if table.query is not None:
-        await session.rows(f"with claimed as (select * from {layout.sql}) select * from (\n{table.query}\n) limit 0")
-    for own in filter(None, (table.on_done, table.on_retry, table.on_dead)):
-        await session.rows(f"explain {filled(own, lambda _: 'null')}")
+    with _tried(table, "reading"):
+        declared, indexes = await session.rows(_COLUMNS, [name]), await _indexes(session, name)
+    _refuse(table, [] if declared else ["there is no such table in the file"])
+    definitions = await session.rows(_DEFINITIONS, [name])
+    created = "".join([sql for kind, _, sql in definitions if kind == "table"])
+    key = [one[0] for one in declared if one[4]]
+    rowid = (
+        key if key and not await session.rows("select 1 from pragma_index_list(?) where origin = 'pk'", [name]) else []
+    )
+    facts = TableFacts(
+        is_view=any(kind == "view" for kind, _, _ in definitions),
+        columns={one[0]: column_facts(table, one, created, one[0] in rowid) for one in declared},
+        indexes=[Index("rowid", True, False, rowid), *indexes] if rowid else indexes,
+        references=[Reference(other, bool(forbids)) for other, forbids in await session.rows(_REFERENCES, [name])],
+    )
+    _refuse(table, rules.column_mistakes(table, facts))
+    indexed = "\n".join([sql for kind, _, sql in definitions if kind == "index"])
+    columns = {
+        one.name: DeclaredColumn(dialect.quoted(one.name), one, created, indexed) for one in facts.columns.values()
+    }
+    return _Layout(dialect, table, dialect.quoted(name), columns, facts)
+
+
+async def subscribers_layout(session: Session, subscription: Subscription, decoder: RowBodies | None) -> OwnLayout:
+    """See `SqlConnection.layout_of`. The statements of the service are compiled."""
+    table, ordered = subscription.source, subscription.ordered_by is not None
+    assert isinstance(table, QueueTable)
+    layout = await read_layout(session, table)
+    # A primary key may be null here unless it says otherwise, and no column can be altered. Claims report such a row.
+    tolerated = [rules.nullable_ids, rules.indexed_keys, rules.forbidden_deletions]
+    if not all(layout.facts.columns[name].type for name in table.ids):  # it may hold integers
+        tolerated.append(rules.growing_ids)
+    reading = rules.Reading(table, layout.facts, subscription, _index(layout, by_key=True))
+    _refuse(
+        table,
+        rules.subscriber_mistakes(
+            reading,
+            log,
+            tolerated,
+            skipped=[
+                "_lost_children",
+                "growing_ids",
+                "_written_columns",
+                "unset_marks",
+                "forbidden_deletions",
+                "indexed_keys",
+            ],
+        ),
+    )
+    with _tried(table, "where=" if table.where else "its claim"):
+        sql = (
+            f"explain query plan select * from {layout.sql} where {layout.wanted} order by {layout.order_for(ordered)}"
+        )
+        plan = [step[3] for step in await session.rows(sql, layout.values)]
+    with _tried(table, "query="):
+        _refuse(table, await layout.choose_body(session, ordered, decoder))
+    for option in ("on_done", "on_retry", "on_dead"):
+        if (own := getattr(table, option)) is not None:
+            with _tried(table, f"{option}="):
+                await session.rows(f"explain {filled(own, lambda _: 'null')}")
+    partial = [index.name for index in layout.facts.indexes if index.partial]
+    narrowed = any(
+        re.match(r"SEARCH .*=", step) or any(f"INDEX {name} " in f"{step} " for name in partial) for step in plan
+    )
+    if "USE TEMP B-TREE FOR ORDER BY" in plan or ((table.marks_done or table.queue) and not narrowed):
+        rules.warn_of_index(table, log, _index(layout, by_key=False, ordered=ordered))
     return layout
+
+
+def _index(layout: OwnLayout, by_key: bool, ordered: bool = True) -> str:
+    """Return the statement for an index. Claims read rows in their order, also with an order by key."""
+    table, roles = layout.table, layout.roles
+    names = rules.index_columns(table, ordered, () if by_key else [table.status])
+    columns = [layout.columns[name].sql for name in names if by_key or not ordered or name != table.key]
+    unended = " and ".join([roles[role].unset for role in ("done", "dead") if role in roles])
+    name = layout.dialect.quoted(f"{table.table}_{'keys' if by_key else 'claims'}")
+    return f"create index {name} on {layout.sql} ({', '.join(columns)}){f' where {unended}' if unended else ''}"

@@ -43,6 +43,7 @@ from .layout import Layout, standard_layout
 from .marks import SqlMarks
 from .outbox import SqlRelays, SqlTracked
 from .own_administration import DeadRows, read_rows, read_tables
+from .own_layout import OwnLayout
 from .own_rows import OwnRows
 from .permits import KeyedRows, LimitedLeaseSource, has_permits
 from .queues import Queues, text_mistake
@@ -110,7 +111,7 @@ class SqlConnection(
     # ---------------------------------------------------------------- sources
 
     @abstractmethod
-    async def layout_of(self, table: QueueTable) -> Layout:
+    async def layout_of(self, subscription: Subscription) -> OwnLayout:
         """Read and check a table of the service. Raises `BrokerRefused`, which names what is wrong."""
 
     def new_source(self, subscription: Subscription, rows: SqlRows, lease: float) -> RowSource:
@@ -133,8 +134,8 @@ class SqlConnection(
             raise BrokerRefused(f"{subscription!r}: {mistake}")
         lease = getattr(subscription.source, "lease", None) or self._lease
         rows: SqlRows
-        if isinstance(table := subscription.source, QueueTable):
-            rows = OwnRows(self.database, self.standard, await self.layout_of(table), subscription, lease)
+        if isinstance(subscription.source, QueueTable):
+            rows = OwnRows(self.database, self.standard, await self.layout_of(subscription), subscription, lease)
         else:
             consumer = await self.database.write(lambda session: self._register(session, subscription))
             layout = standard_layout(self.database.dialect, consumer)
@@ -272,7 +273,8 @@ class SqlConnection(
         found = {(one.name, one.group): one for one in await self.database.read(read_status)}
         if (inserts := self.standard.inserts) is None:
             return list(found.values())
-        for one in await self.database.read(lambda s: read_tables(s, inserts, inserts.routes.readers(subscriptions))):
+        readers = inserts.routes.readers(subscriptions)
+        for one in await self.database.read(lambda session: read_tables(session, inserts, readers, self.database.log)):
             if (other := found.get((one.name, one.group))) is not None and one.group:
                 found[one.name, one.group + _STANDARD] = replace(other, group=one.group + _STANDARD)
             elif other is not None:  # dead letters in both places
@@ -286,7 +288,7 @@ class SqlConnection(
         if (inserts := self.standard.inserts) is not None:
             if (reader := inserts.routes.reader_for(subscription)) is not None:
                 return await self.database.read(partial(read_rows, inserts=inserts, reader=reader, limit=limit))
-            if not group and any(one.table.dead for one in inserts.routes.dying_at(name)):
+            if not group and any(one.table.marks_dead for one in inserts.routes.dying_at(name)):
                 return await (await self.dead_letters(name)).list(limit)
         return await self.database.read(lambda s: read_waiting(s, name, group.removesuffix(_STANDARD), limit))
 

@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 from streamfw.errors import BrokerRefused, PublishError, Rejected
 from streamfw.message import Outgoing
 from streamfw.tables.options import QueueTable
-from streamfw.tables.publishing import rejected, values_of
+from streamfw.tables.publishing import rejected
 from streamfw.tables.routes import TableRoutes
 
-from .database import SECOND, Session, slots
-from .layout import Layout
+from .database import Session, slots
+from .own_layout import OwnLayout
 
 __all__ = ["Inserts", "ReadLayout", "insert_row"]
 
-ReadLayout: TypeAlias = Callable[[Session, QueueTable], Awaitable[Layout]]
+ReadLayout: TypeAlias = Callable[[Session, QueueTable], Awaitable[OwnLayout]]
+_FRESH: Final = 60.0  # seconds for which a layout is trusted
 
 
 class Inserts:
@@ -24,12 +26,14 @@ class Inserts:
 
     def __init__(self, routes: TableRoutes, read_layout: ReadLayout) -> None:
         self.routes, self.read_layout = routes, read_layout
-        self._layouts: dict[QueueTable, Layout] = {}
+        self._layouts: dict[QueueTable, tuple[float, OwnLayout]] = {}
 
-    async def layout(self, session: Session, table: QueueTable) -> Layout:
-        """Return the layout of a table as it was last read."""
-        layout = self._layouts[table] = self._layouts.get(table) or await self.read_layout(session, table)
-        return layout
+    async def layout(self, session: Session, table: QueueTable, fresh: float | None = None) -> OwnLayout:
+        """Return the layout of a table as it was at most `fresh` seconds ago, by default a minute."""
+        known = self._layouts.get(table)
+        if known is None or time.monotonic() - known[0] >= (_FRESH if fresh is None else fresh):
+            known = self._layouts[table] = time.monotonic(), await self.read_layout(session, table)
+        return known[1]
 
     async def store(
         self,
@@ -39,36 +43,32 @@ class Inserts:
         messages: Sequence[Outgoing],
     ) -> list[PublishError | None]:
         """Insert a row for each message without a `refusal`. Return one answer per message."""
+        began = time.monotonic()
         try:
             layout = await self.layout(session, table)
         except BrokerRefused as error:
+            if error.transient:
+                raise
             return [rejected(table, one, str(error)) for one in messages]
-        now = await session.now()
-        answers = [refusal(one) or await self._insert(session, layout, one, now) for one in messages]
-        if any(answers):  # the table may have been altered
-            self._layouts.pop(table, None)
+        now, answers = await session.now(), list[PublishError | None]()
+        for message in messages:
+            if (answer := refusal(message)) is None and (answer := await _insert(session, layout, message, now)):
+                stale, layout = layout, await self.layout(session, table, time.monotonic() - began)
+                if layout.facts != stale.facts:  # the table was altered
+                    answer = await _insert(session, layout, message, now)
+            answers.append(answer)
         return answers
 
-    async def _insert(self, session: Session, layout: Layout, message: Outgoing, now: int) -> PublishError | None:
-        table, roles, times = layout.table, layout.roles, {}
-        try:
-            values = values_of(table, message, layout.columns)
-        except Rejected as error:
-            return error
-        if table.created is not None and table.created not in values:
-            times[table.created] = roles["created"].stored(now)
-        if table.due is not None and message.delay:
-            times[table.due] = roles["due"].stored(now + int(message.delay * SECOND) + roles["due"].step)
-        for name, value in values.items():
-            try:
-                values[name] = layout.columns[name].taken(value)
-            except ValueError as error:
-                return rejected(table, message, f"column {name!r} cannot take its value: {error}")
-        why = await insert_row(session, layout, values | times)
-        return None if why is None else rejected(table, message, why)
+
+async def _insert(session: Session, layout: OwnLayout, message: Outgoing, now: int) -> PublishError | None:
+    try:
+        why = await insert_row(session, layout, layout.new_row(message, now))
+    except Rejected as error:
+        return error
+    return None if why is None else rejected(layout.table, message, why)
 
 
-async def insert_row(session: Session, layout: Layout, values: Mapping[str, object]) -> str | None:
+async def insert_row(session: Session, layout: OwnLayout, values: Mapping[str, object]) -> str | None:
     """Insert a row. Return why the table refuses it, or None."""
     row, columns = values or {layout.table.ids[0]: None}, layout.columns
     sql = f"insert into {layout.sql} ({', '.join([columns[name].sql for name in row])}) values ({slots(row)})"

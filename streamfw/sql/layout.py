@@ -2,34 +2,25 @@
 
 from __future__ import annotations
 
-from base64 import b64decode
-from collections.abc import Iterator, Mapping, Sequence
-from decimal import Decimal
-
-import msgspec
+from collections.abc import Mapping, Sequence
 
 from streamfw.brokerkit.leases.rows import RowId
-from streamfw.brokerkit.option_errors import near
 from streamfw.tables.options import QueueTable
 
 from .database import Dialect, Session, chunks, slots
 from .schema import MESSAGES
 
-__all__ = ["Column", "Layout", "delete_messages", "missing_columns", "standard_layout"]
-
-_JSON = msgspec.json.Encoder(decimal_format="number")
+__all__ = ["Column", "Layout", "delete_messages", "standard_layout"]
 
 
 class Column:
-    """A column, whose times are integers of microseconds. A back end derives classes for its other types.
+    """A column, whose times are integers of microseconds. `OwnColumn` has the other types.
 
-    `sql`: its quoted name. `flag`: as `done` or `dead`, it is true or false instead of a time or null.
-    `step`: the microseconds that `stored` may round down. `binary`: it holds bytes. `generated`: it takes no value.
+    `sql`: its quoted name. `step`: the microseconds that `stored` may round down.
     """
 
-    flag = False
     step = 1
-    binary = generated = False
+    nullable = True
 
     def __init__(self, sql: str) -> None:
         self.sql = sql
@@ -51,19 +42,22 @@ class Column:
         """An expression that sorts by time."""
         return self.sql
 
-    def plain(self, value: object) -> object:
-        """Return a value for the JSON of its row."""
-        return value
+    @property
+    def sorting(self) -> str:
+        """Like `ordered`, for a claim, which has to use an index."""
+        return self.sql
 
-    def taken(self, value: object) -> object:
-        """Return a value of JSON, or the bytes of a body or of headers, for this column. Raises `ValueError`."""
-        if isinstance(value, bytes):
-            return value if self.binary else value.decode()
-        if isinstance(value, str) and self.binary:
-            return b64decode(value, validate=True)
-        if isinstance(value, dict | list):
-            return _JSON.encode(value).decode()
-        return str(value) if isinstance(value, Decimal) else value
+    def after(self, now: int, pause: float) -> object:
+        """Return the value for a time in so many microseconds, which is not rounded down."""
+        return self.stored(now + int(pause) + self.step)
+
+    def token(self, number: int) -> object:
+        """Return the token of a claim as a value of this column."""
+        return number
+
+    def of_text(self, key: str) -> object:
+        """Return the key of a message as a value of this column."""
+        return key
 
     def fitted(self, value: object) -> object:
         """Return a count or a text, reduced to what the column can store."""
@@ -82,32 +76,27 @@ class Column:
     @property
     def unset(self) -> str:
         """The condition that it does not mark its row as done or dead."""
-        return f"coalesce({self.sql}, 0) = 0" if self.flag else f"{self.sql} is null"
-
-    def mark(self, now: int) -> object:
-        """Return the value that marks a row."""
-        return 1 if self.flag else self.stored(now)
+        return f"{self.sql} is null"
 
 
 class Layout:
     """The rows of one subscription. `sql`: the quoted table. `columns`: all of them. `queue`: the value of that role.
 
-    `mine` selects the unfinished rows, and takes `values`. `by_id`, `by_order` and `delete` name the table with the
-    index for such statements; see `use_indexes`.
+    `mine` selects the unfinished rows, and `wanted` those of them that may be claimed. Both take `values`.
+    `by_id`, `by_order` and `delete` name the table with the index for such statements; see `use_indexes`.
     """
 
     def __init__(self, dialect: Dialect, table: QueueTable, sql: str, columns: Mapping[str, Column], queue: object):
         self.dialect, self.table, self.sql, self.columns = dialect, table, sql, columns
-        self.roles = roles = {role: columns[name] for role, name in table.roles.items()}
+        self.roles: Mapping[str, Column] = {role: columns[name] for role, name in table.roles.items()}
+        roles = self.roles
         self.ids = [columns[name].sql for name in table.ids]
         self.id_list = ", ".join(self.ids)
         self.unfinished = " and ".join([roles[role].unset for role in ("done", "dead") if role in roles]) or "1 = 1"
         self.scope, self.values = (f"{roles['queue'].sql} = ?", [queue]) if "queue" in roles else ("1 = 1", [])
         if "queue" in roles and roles["queue"].exact != roles["queue"].sql:  # the first part can use an index
             self.scope, self.values = f"{self.scope} and {roles['queue'].exact} = ?", [queue, queue]
-        self.mine = f"{self.scope} and {self.unfinished}"
-        self.wanted = " and ".join([self.mine, *(f"{column} is not null" for column in self.ids)])
-        self.wanted += f" and (\n{dialect.verbatim(table.where)}\n)" if table.where else ""
+        self.mine = self.wanted = f"{self.scope} and {self.unfinished}"
         self.sequence = [roles["order"].sql, *self.ids] if "order" in roles else self.ids
         self.order = ", ".join([roles["priority"].sql, *self.sequence] if "priority" in roles else self.sequence)
         self.use_indexes(None, None)
@@ -160,10 +149,3 @@ async def delete_messages(session: Session, dialect: Dialect, ids: Sequence[int]
     sql, ending = dialect.delete("streamfw_message"), dialect.by_ranges("created")
     for some in chunks(ids):
         await session.run(f"{sql} where id in ({slots(some)}){ending}", some)
-
-
-def missing_columns(table: QueueTable, columns: Sequence[str]) -> Iterator[str]:
-    """Yield a sentence for each role whose column is not among these."""
-    for role, name in [*(("id", name) for name in table.ids), *table.roles.items()]:
-        if name not in columns:
-            yield f"{role}={name!r}: there is no such column{near(name, columns)}"

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Mapping, Sequence
+from datetime import timedelta
 from functools import cached_property
 
 import msgspec
@@ -12,13 +13,15 @@ from streamfw.brokerkit.leases.rows import Claim, RowId
 from streamfw.brokerkit.leases.table import BACK, DEAD, DEFER, DONE, RETRY, Ending, letter_headers
 from streamfw.errors import BrokerRefused
 from streamfw.message import Outgoing
-from streamfw.outcome import DeadLetter
+from streamfw.outcome import ACK, DeadLetter
 from streamfw.tables.letters import ROW, ROW_OF
 from streamfw.tables.placeholders import filled
 from streamfw.tables.rows import TableRow, attempts_after, recoveries
 
 from .database import SECOND, Record, Session, slots
 from .layout import Layout
+from .own_columns import queried_value
+from .own_layout import OwnLayout
 from .rows import SqlRow, SqlRows, as_bytes
 
 __all__ = ["OwnRows", "due_rows", "messages_of", "row_from_json", "selected"]
@@ -31,14 +34,23 @@ def selected(layout: Layout) -> str:
     """Return the columns for `messages_of`. They have one ``?``, for the largest body."""
     payload = layout.sql_of("payload", "''")
     body = f"case when coalesce(length({payload}), 0) <= ? then coalesce({payload}, '') end"
-    whole = [] if "payload" in layout.roles else [column.sql for column in layout.columns.values()]
+    whole = [layout.columns[name].sql for name in _whole(layout)]
     return ", ".join([body, *map(layout.sql_of, _ROLES), *whole, layout.id_list])
 
 
-def _row_json(layout: Layout, row: Mapping[str, object]) -> bytes:
+def _whole(layout: Layout) -> list[str]:
+    """Return the columns of the table that are read for a row that is its own message."""
+    if not isinstance(layout, OwnLayout) or "payload" in layout.roles:
+        return []
+    return [name for name in layout.body if name in layout.columns]
+
+
+def _row_json(layout: OwnLayout, row: Mapping[str, object]) -> bytes:
     """Return a row as a JSON object. Raises `UnicodeEncodeError` for text that is not UTF-8."""
-    columns = layout.columns
-    return msgspec.json.encode({k: columns[k].plain(v) if k in columns else v for k, v in row.items()})
+    columns, fields = layout.columns, {}
+    for name, wanted in layout.body.items():
+        fields[name] = columns[name].plain(row[name], wanted) if name in columns else queried_value(row[name], wanted)
+    return msgspec.json.encode(fields)
 
 
 def messages_of(layout: Layout, records: Sequence[Record], name: str, claim: Claim) -> list[TableRow]:
@@ -56,8 +68,9 @@ def messages_of(layout: Layout, records: Sequence[Record], name: str, claim: Cla
     if not roles.keys().isdisjoint(_ROLES[:-1]):
         for row, record in zip(rows, records, strict=True):
             _take_roles(layout, row, record)
-    for row, record in () if "payload" in roles else zip(rows, records, strict=True):
-        _take_body(layout, row, dict(zip(layout.columns, record[1 + len(_ROLES) :], strict=False)))
+    if isinstance(layout, OwnLayout) and "payload" not in roles and len(whole := _whole(layout)) == len(layout.body):
+        for row, record in zip(rows, records, strict=True):
+            _take_body(layout, row, dict(zip(whole, record[1 + len(_ROLES) :], strict=False)))
     return rows
 
 
@@ -68,22 +81,24 @@ def _take_roles(layout: Layout, row: TableRow, record: Record) -> None:
     if key is not None:
         row.key = _text(key)
     if isinstance(attempts, int):
-        row.attempt = attempts + 1
+        row.attempt = attempts + 1 if attempts > 0 else 1
     if created is not None:
         row.timestamp = (layout.roles["created"].time(created) or 0) / SECOND
-    if headers:
+    if headers and headers != "null":
         row.raw_headers, row.may_ask = as_bytes(headers), True
     if isinstance(priority, int):
         row.priority = priority
 
 
-def _take_body(layout: Layout, row: TableRow, values: Mapping[str, object]) -> None:
+def _take_body(layout: OwnLayout, row: TableRow, values: Mapping[str, object]) -> None:
     try:
         row.body = _row_json(layout, values) if layout.table.payload is None else as_bytes(values[layout.table.payload])
     except UnicodeEncodeError:
         row.body, row.fault = b"", "its row has text that is not UTF-8"
-    except KeyError:
-        raise BrokerRefused(f"{layout.table!r}: query= returns no column {layout.table.payload!r}") from None
+    except OverflowError:
+        row.body, row.fault = b"", "its row has a duration that is out of range"
+    except KeyError as error:
+        raise BrokerRefused(f"table {layout.table.table!r}: query= returns no column {error}") from None
 
 
 def _text(value: object) -> str:
@@ -101,12 +116,14 @@ def due_rows(layout: Layout, now: int, ordered: bool, retries_hold_key: bool = T
         earlier += f" and {exact} = {exact.replace(key, f'{layout.sql}.{key}', 1)}"
     if not retries_hold_key and "attempts" in layout.roles:
         earlier += f" and coalesce({layout.sql_of('attempts')}, 0) = 0"
-    waits = f"select 1 from {layout.sql} earlier where {earlier} and {layout.mine} and not {due}"
+    waits = f"select 1 from {layout.sql} earlier where {earlier} and {layout.wanted} and not {due}"
     return f"{due} and not exists ({waits})", [*values, *layout.values, *values]
 
 
 class OwnRows(SqlRows):
     """See `SqlRows`."""
+
+    layout: OwnLayout
 
     @cached_property
     def _selected(self) -> str:  # type: ignore[override]
@@ -136,28 +153,25 @@ class OwnRows(SqlRows):
         layout, subscription = self.layout, self._subscription
         rows = messages_of(layout, records, subscription.name, claim)
         until = len(_ROLES)
-        for place in [place for place, record in enumerate(records) if record[until] is not None]:  # it has expired
-            rows[place].recovered = recoveries(rows[place].attempt, subscription.attempts)
+        for place in [place for place, record in enumerate(records) if record[until] is not None]:
+            if (layout.roles["leased_until"].time(records[place][until]) or 0) > SECOND:  # it has expired
+                rows[place].recovered = recoveries(rows[place].attempt, subscription.attempts)
         for row in rows if self._ordered else ():
             row.lane = row.key
         if layout.table.query is not None:
             for row in rows:
-                await self._join(session, row, layout.table.query)
+                await self._join(session, row)
         return rows
 
-    async def _join(self, session: Session, row: TableRow, query: str) -> None:
+    async def _join(self, session: Session, row: TableRow) -> None:
         where, values = self.layout.among([row.id])
-        sql = f"with claimed as (select * from {self.layout.sql} where {where}) "
-        found = await session.named(f"{sql}select * from (\n{self._dialect.verbatim(query)}\n) joined limit 2", values)
+        claimed, joined = self.layout.joined(where)
+        found = await session.named(f"{claimed} select * from {joined} limit 2", values)
         if len(found) == 1:
             row.fault = None
             _take_body(self.layout, row, found[0])
         else:
             row.body, row.fault = b"", f"query= returns {'several rows' if found else 'no row'} for it"
-
-    def _freed(self, until: int | None = None) -> dict[str, object]:
-        lease = self.layout.roles.get("leased_until")
-        return {"leased_until": None if lease is None or until is None else lease.stored(until), "token": None}
 
     def _update(self, changes: Mapping[str, object]) -> tuple[str, list[object]]:
         """Return an update of those roles that the table has, or empty text."""
@@ -166,58 +180,93 @@ class OwnRows(SqlRows):
         sql = f"update {layout.by_id} set {', '.join([f'{column} = ?' for column in known])}"
         return sql if known else "", list(known.values())
 
-    async def _finishing(self, session: Session) -> tuple[str, list[object]]:
-        if (done := self.layout.roles.get("done")) is not None:
-            return self._update({"done": done.mark(await session.now()), **self._freed()})
-        return self._update(self._freed()) if self.layout.table.on_done else await super()._finishing(session)
+    def _marks(self, state: str, now: int) -> dict[str, object]:
+        """Return the values by role that mark a row as ``done`` or ``dead``."""
+        column, status = self.layout.roles.get(state), self.layout.table.statuses.get(state)
+        marks = {} if column is None else {state: column.mark(now)}
+        return marks if status is None else {**marks, "status": status}
+
+    def _finishing(self, attempt: int, now: int) -> tuple[str, list[object]]:
+        """Return the statement that finishes rows, without its condition, and its values."""
+        if self.layout.table.deletes:
+            return self.layout.delete, []
+        return self._update({"attempts": attempt, **self.layout.unleased, **self._marks("done", now)})
+
+    async def _pending(self, session: Session, endings: Sequence[Ending[TableRow]], lock: str = "") -> set[RowId]:
+        """Return the ids of those rows that a claim would take if they were free."""
+        parts, layout = self._unfenced([one.row for one in endings]), self.layout
+        where = [(f"{one} and {layout.wanted}", [*ids, *layout.values]) for one, ids in parts]
+        return await self._ids(session, where, lock)
+
+    async def _write_apart(self, session: Session, endings: Sequence[Ending[TableRow]]) -> Collection[RowId]:
+        """Without a fence, only the filter tells whether the service's statement has ended a row."""
+        table = self.layout.table
+        if (table.on_done or table.on_dead) and (unfenced := [one for one in endings if not one.row.fences]):
+            pending = await self._pending(session, unfenced, self._dialect.lock)
+            endings = [one for one in endings if one.row.fences or one.row.id in pending]
+        return await self.write_in(session, endings)
+
+    async def _finish(self, rows: Sequence[TableRow]) -> int:
+        if self.layout.table.on_done is None:
+            return await super()._finish(rows)
+        return len(await self._write([Ending(row, DONE, 0.0, ACK) for row in rows], None))
+
+    async def finish_in(self, session: Session, rows: Sequence[TableRow]) -> int:
+        """See `SqlRows.finish_in`."""
+        table = self.layout.table
+        if table.on_done is not None:
+            return len(await self.write_in(session, [Ending(row, DONE, 0.0, ACK) for row in rows]))
+        count, now = 0, 0 if table.done is None else await session.now()
+        counts = table.attempts is not None and not table.deletes
+        for attempt in {row.attempt for row in rows} if counts else (0,):
+            sql, values = self._finishing(attempt, now)
+            for where, more in self._fenced([row for row in rows if row.attempt == attempt] if counts else rows):
+                count += await session.run(f"{sql} where {where}", values + more)
+        return count
 
     async def _end(self, session: Session, kind: int, endings: Sequence[Ending[TableRow]]) -> None:
-        table, now = self.layout.table, await session.now()
-        copies = kind == DEAD and table.dead is None and table.on_dead is None
+        layout, now = self.layout, await session.now()
+        table, copies = layout.table, kind == DEAD and layout.table.copies
         own = {DONE: table.on_done, DEAD: table.on_dead, RETRY: table.on_retry, DEFER: table.on_retry}.get(kind)
-        if own is None and not copies and kind != DONE:
-            return await self._change_alike(session, endings, now)
+        alike: dict[tuple[str, tuple[object, ...]], list[RowId]] = {}
         for one in endings:
             if copies:
                 await self._copy(session, one)
-            sql, values = await self._finishing(session) if copies or kind == DONE else self._changes(one, now)
-            removes = sql.startswith("delete")
-            if sql and not removes:  # first, so that the service's statement has the last word
-                await self._change(session, sql, values, [one.row.id])
-            if own is not None:
-                await session.run(*self._own_statement(own, one))
-            if removes:
-                await self._change(session, sql, values, [one.row.id])
-
-    async def _change_alike(self, session: Session, endings: Sequence[Ending[TableRow]], now: int) -> None:
-        alike: dict[tuple[str, tuple[object, ...]], list[RowId]] = {}
-        for one in endings:
-            sql, values = self._changes(one, now)
+            sql, values = self._finishing(one.row.attempt, now) if copies or kind == DONE else self._changes(one, now)
             alike.setdefault((sql, tuple(values)), []).append(one.row.id)
-        for (sql, same), ids in alike.items():
+        for (sql, same), ids in alike.items():  # first, so that the service's statement has the last word
             if sql:
                 await self._change(session, sql, same, ids)
+        for one in endings:
+            if own is not None:
+                await self._run_own(session, own, one)
 
     def _changes(self, one: Ending[TableRow], now: int) -> tuple[str, list[object]]:
         roles = self.layout.roles
-        suspect = one.kind == BACK and one.row.recovered  # see `recoveries`
-        changes = {"attempts": attempts_after(one), **self._freed(now - SECOND if suspect else None)}
+        changes = {"attempts": attempts_after(one), **self.layout.unleased}
+        if one.kind == BACK and one.row.recovered:  # see `recoveries`
+            changes["leased_until"] = roles["leased_until"].stored(now - SECOND)
         if one.kind == DEAD:
-            changes |= {"error": _reason(one), "dead": roles["dead"].mark(now) if "dead" in roles else None}
+            changes |= {"error": _reason(one), **self._marks("dead", now)}
         elif one.after and "due" in roles:
-            changes["due"] = roles["due"].stored(now + int(one.after * SECOND) + roles["due"].step)
+            changes["due"] = roles["due"].after(now, one.after * SECOND)
         return self._update(changes)
 
-    def _own_statement(self, sql: str, one: Ending[TableRow]) -> tuple[str, list[object]]:
+    async def _run_own(self, session: Session, sql: str, one: Ending[TableRow]) -> None:
+        """Run a statement of the service."""
+        reason = _reason(one)
+        await session.run(*self._own_statement(sql, one, reason))
+
+    def _own_statement(self, sql: str, one: Ending[TableRow], error: str) -> tuple[str, list[object]]:
         ids = dict(zip(self.layout.table.ids, self.layout.parts(one.row.id), strict=True))
-        known = {"id": one.row.id, "attempt": one.row.attempt, "delay": one.after, "error": _reason(one), **ids}
+        known = {"id": one.row.id, "attempt": one.row.attempt, "delay": one.after, "error": error, **ids}
         values: list[object] = []
 
         def slot(name: str) -> str:
             values.append(known[name])
             return "?"
 
-        return filled(self._dialect.verbatim(sql), slot), values
+        return filled(self._dialect.verbatim(sql).strip().rstrip(";"), slot), values
 
     async def _copy(self, session: Session, one: Ending[TableRow]) -> None:
         """Publish a dead letter with the whole row in a header."""
@@ -261,15 +310,19 @@ def _copied(row: Mapping[str, object]) -> bytes:
     def kept(value: object) -> object:
         if isinstance(value, bytes) or (isinstance(value, str) and value.encode("utf-8", "replace").decode() != value):
             return {"base64": as_bytes(value)}
+        if isinstance(value, timedelta):  # MySQL's time
+            seconds, micro = divmod(abs(value) // timedelta(microseconds=1), SECOND)
+            return f"{'-' * (value.days < 0)}{seconds // 3600}:{seconds // 60 % 60:02}:{seconds % 60:02}.{micro:06}"
         return value if isinstance(value, int | float | None) else str(value)
 
     return msgspec.json.encode({name: kept(value) for name, value in row.items()})
 
 
+class _Bytes(msgspec.Struct):
+    base64: bytes
+
+
 def row_from_json(raw: bytes) -> dict[str, Hashable]:
-    """Return the row in the header of a dead letter. Raises `BrokerRefused`."""
-    try:
-        row = msgspec.json.decode(raw, type=dict[str, int | float | str | dict[str, bytes] | None])
-        return {name: value["base64"] if isinstance(value, dict) else value for name, value in row.items()}
-    except (msgspec.DecodeError, KeyError, UnicodeDecodeError):
-        raise BrokerRefused("the header with their row is damaged") from None
+    """Return the row in the header of a dead letter. Raises `ValueError`."""
+    row = msgspec.json.decode(raw, type=dict[str, int | float | str | _Bytes | None])
+    return {name: value.base64 if isinstance(value, _Bytes) else value for name, value in row.items()}

@@ -20,10 +20,9 @@ from functools import partial
 from streamfw.broker import Subscription
 from streamfw.brokerkit import header_column
 from streamfw.brokerkit.leases.rows import Claim, RowId
-from streamfw.brokerkit.leases.table import DEAD, DONE, Ending, Failure
+from streamfw.brokerkit.leases.table import DEAD, Ending, Failure
 from streamfw.errors import BrokerError
 from streamfw.message import Headers
-from streamfw.outcome import ACK
 from streamfw.tables.rows import FencedRows, Spared, TableRow
 
 from .database import SECOND, Database, Record, Session, chunks, slots
@@ -122,7 +121,8 @@ class SqlRows(FencedRows):
         return f"({key} is null or {other})", values
 
     async def _held_keys(self, session: Session, now: int, spared: Spared, ours: Collection[RowId]) -> list[object]:
-        layout, keys = self.layout, set[object](spared.values()) - {None}
+        layout, keys = self.layout, set[object]()
+        keys.update([layout.roles["key"].of_text(key) for key in spared.values() if key is not None])
         if (until := layout.roles.get("leased_until")) is not None:
             key = layout.sql_of("key")
             sql = f"select {key}, {layout.id_list} from {layout.sql} where {layout.mine} and {key} is not null"
@@ -131,16 +131,21 @@ class SqlRows(FencedRows):
             keys.update([record[0] for record in held if layout.id_of(record) not in ours])
         return list(keys)
 
+    async def _first_rows(self, session: Session, where: str, values: Sequence[object], most: int) -> Sequence[Record]:
+        """Return the lane and the id of the first rows that a claim could take."""
+        layout = self.layout
+        key = layout.sql_of("key") if self._ordered else "null"
+        sql = f"select {key}, {layout.id_list} from {layout.by_order} where {where} order by {layout.order} limit ?"
+        return await session.rows(sql, [*values, most])
+
     async def _lock_next(
         self, session: Session, where: str, values: Sequence[object], want: int, inline: int, spared: Spared
     ) -> Sequence[Record]:
         """Choose rows in a snapshot, and lock them by id. A locking scan would see only the later rows of a commit
         that it meets, and keep locks on rows that it does not return. If others have them all, look further."""
         layout, size, tried = self.layout, want, set(spared)
-        key = layout.sql_of("key") if self._ordered else "null"
-        choice = f"select {key}, {layout.id_list} from {layout.by_order} where {where} order by {layout.order} limit ?"
         while True:
-            first = await session.rows(choice, [*values, size + len(tried)])
+            first = await self._first_rows(session, where, values, size + len(tried))
             keys = {row_id: one[0] for one in first if (row_id := layout.id_of(one)) not in tried}
             ids, found = list(keys)[:size], dict[RowId, Record]()
             for some in chunks(ids, self._step):
@@ -169,7 +174,10 @@ class SqlRows(FencedRows):
         until, column = await session.now() + self._lease, layout.roles["leased_until"]
         changes, values = f"{self._also_leased}{column.sql} = ?", [column.stored(until)]
         if not self._by_time:
-            changes, values = f"{changes}, {layout.sql_of('token')} = ?", [*values, claim.token]
+            changes, values = (
+                f"{changes}, {layout.sql_of('token')} = ?",
+                [*values, layout.roles["token"].token(claim.token)],
+            )
         if attempts := layout.roles.get("attempts"):
             changes += f", {attempts.sql} = {attempts.counted}"
         await self._change(session, f"update {layout.by_id} set {changes}", values, [row.id for row in rows])
@@ -192,7 +200,7 @@ class SqlRows(FencedRows):
             if fences:
                 column = layout.roles["leased_until" if self._by_time else "token"]
                 fence = f" and {column.sql} in ({slots(fences)})"
-                marks = [column.stored(one) if self._by_time else one for one in fences]
+                marks = [column.stored(one) if self._by_time else column.token(one) for one in fences]
             for some in chunks(ids, self._step):
                 where, values = layout.among(some)
                 yield f"{where} and {layout.unfinished}{fence}", values + marks
@@ -276,20 +284,17 @@ class SqlRows(FencedRows):
 
     async def finish_in(self, session: Session, rows: Sequence[TableRow]) -> int:
         """See `Table.finish`."""
-        if self.layout.table.on_done is not None:
-            return len(await self.write_in(session, [Ending(row, DONE, 0.0, ACK) for row in rows]))
-        sql, values = await self._finishing(session)
-        return sum([await session.run(f"{sql} where {where}", values + more) for where, more in self._fenced(rows)])
-
-    async def _finishing(self, session: Session) -> tuple[str, list[object]]:
-        """Return the statement that finishes rows, without its condition, and its values."""
-        return self.layout.delete, []
+        return sum([await session.run(f"{self.layout.delete} where {one}", more) for one, more in self._fenced(rows)])
 
     async def _write(self, endings: Sequence[Ending[TableRow]], timeout: float | None) -> Collection[RowId]:
-        written = await self._database.settle(lambda session: self.write_in(session, endings))
+        written = await self._database.settle(lambda session: self._write_apart(session, endings))
         if self._subscription.dead_letter is not None and any(one.kind == DEAD for one in endings):
             self._queues.on_stored([self._subscription.dead_letter])
         return written
+
+    async def _write_apart(self, session: Session, endings: Sequence[Ending[TableRow]]) -> Collection[RowId]:
+        """Write endings outside of the transaction that has claimed their rows."""
+        return await self.write_in(session, endings)
 
     async def write_in(self, session: Session, endings: Sequence[Ending[TableRow]]) -> Collection[RowId]:
         """See `Table.write`."""

@@ -142,7 +142,9 @@ class _HandlerUnit(SqlUnit):
         finally:
             self._source.out.held.difference_update([row.id for row in self._held])
             gone, self._held, self._gone = self._gone, [], []
-            if gone:
+            if gone and not self.terms.shared:
+                self._source.not_begun(self._rows)
+            elif gone:
                 self._source.lost(self._source.out.lose(gone))
 
     async def finish(self, outcome: Outcome) -> None:

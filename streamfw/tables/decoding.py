@@ -7,7 +7,7 @@ from collections.abc import Collection
 
 import msgspec
 
-from streamfw.bodies.row_types import RowType, Wanted, json_value
+from streamfw.bodies.row_types import ANY, RowType, Wanted, json_value
 from streamfw.codec import JsonCodec
 
 __all__ = ["RowBodies"]
@@ -35,6 +35,10 @@ class RowBodies:
     def fields(self) -> dict[str, Wanted]:
         """The classes that the handler wants, by column."""
         return {name: field.wanted for name, field in self._row.fields.items()}
+
+    def wanted(self, column: str) -> Wanted:
+        """Return the classes that the handler wants for a column that it `takes`."""
+        return self._row.wanted(column) or ANY
 
     def takes(self, column: str) -> bool:
         """Return whether the handler gets this column."""

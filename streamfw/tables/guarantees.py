@@ -23,12 +23,14 @@ def table_guarantees(table: QueueTable, subscription: Subscription) -> Iterator[
     body = "the row is the message" if table.payload is None else f"the body is in {table.payload}"
     yield "table", f"{table.table}, without groups: {body}"
     yield "form", f"{table.form}: {_FORMS[table.form or 'lease']}"
-    finished = f"marked in {table.done}" if table.done else "ended by on_done=" if table.on_done else "deleted"
+    finished = "deleted" if table.deletes else "ended by on_done="
+    if table.marks_done:
+        finished = f"marked in {table.done or table.status}"
     yield "finished rows", finished
     if subscription.dead_letter is None:
         yield "dead letters", f"none: such a row is {finished}"
-    elif table.dead:
-        yield "dead letters", f"stay in the table, marked in {table.dead}"
+    elif table.marks_dead:
+        yield "dead letters", f"stay in the table, marked in {table.dead or table.status}"
     elif table.on_dead:
         yield "dead letters", "ended by on_dead=, so `streamfw dlq` does not find them"
     else:

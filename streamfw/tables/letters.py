@@ -31,8 +31,8 @@ class TableLetters(DeadLetters):
     def __init__(
         self, standard: DeadLetters, readers: Sequence[Reader], dead_rows: Callable[[Reader], DeadLetters]
     ) -> None:
-        self._parts = [*(dead_rows(one) for one in readers if one.table.dead), standard]
-        self._unknown = [one.table for one in readers if one.table.on_dead and not one.table.dead]
+        self._parts = [*(dead_rows(one) for one in readers if one.table.marks_dead), standard]
+        self._unknown = [one.table for one in readers if one.table.on_dead and not one.table.marks_dead]
 
     def _refuse_unknown(self, found: int) -> None:
         for table in () if found else self._unknown:

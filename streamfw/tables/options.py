@@ -12,15 +12,16 @@ from streamfw.brokerkit.leases.rows import lease_mistakes
 
 from .placeholders import placeholders
 
-__all__ = ["ROLES", "WRITTEN", "Form", "QueueTable", "needs_column"]
+__all__ = ["ROLES", "TIMES", "WRITTEN", "Form", "QueueTable", "needs_column"]
 
 Form: TypeAlias = Literal["lease", "rowlock", "advisory"]
 ROLES: Final = (
     *("leased_until", "token", "queue", "attempts", "due", "priority", "key", "order"),
-    *("headers", "payload", "message_id", "created", "done", "dead", "error"),
+    *("headers", "payload", "message_id", "created", "done", "dead", "error", "status"),
 )
 """The options that name one column each."""
-WRITTEN: Final = ("leased_until", "token", "attempts", "due", "done", "dead", "error")
+WRITTEN: Final = ("leased_until", "token", "attempts", "due", "done", "dead", "error", "status")
+TIMES: Final = ("leased_until", "due", "created", "done", "dead")
 _VALUES: Final = {"on_done": ("attempt",), "on_retry": ("attempt", "delay"), "on_dead": ("attempt", "error")}
 
 
@@ -51,6 +52,10 @@ class QueueTable(_Table, frozen=True, kw_only=True, repr_omit_defaults=True, for
     - `done`: a time or a flag that marks a finished row. Without it, the row is deleted.
     - `dead`, `error`: a time or a flag that marks a dead letter, and its reason. Without `dead`, the row is copied to
       the broker's queue of dead letters as JSON, and is finished.
+    - `status`: only rows with the value `status_pending` are claimed. `status_done` and `status_dead` are the values
+      that mark a finished row and a dead letter, like `done` and `dead`.
+
+    A time is a timestamp, or an integer of seconds since 1970.
 
     These are SQL of the service:
 
@@ -88,6 +93,10 @@ class QueueTable(_Table, frozen=True, kw_only=True, repr_omit_defaults=True, for
     on_done: str | None = None
     on_retry: str | None = None
     on_dead: str | None = None
+    status: str | None = None
+    status_pending: str | int | None = None
+    status_done: str | int | None = None
+    status_dead: str | int | None = None
 
     def __post_init__(self) -> None:
         given: object = self.id
@@ -109,13 +118,44 @@ class QueueTable(_Table, frozen=True, kw_only=True, repr_omit_defaults=True, for
         return {role: column for role in ROLES if (column := getattr(self, role)) is not None}
 
     @property
+    def columns(self) -> list[tuple[str, str]]:
+        """Pairs of a role and its column, also for the id."""
+        return [*(("id", column) for column in self.ids), *self.roles.items()]
+
+    @property
+    def statuses(self) -> dict[str, str | int]:
+        """The values of the status that are given, by ``pending``, ``done`` and ``dead``."""
+        values = {"pending": self.status_pending, "done": self.status_done, "dead": self.status_dead}
+        return {state: value for state, value in values.items() if value is not None}
+
+    @property
+    def marks_done(self) -> bool:
+        """True if a column marks finished rows."""
+        return self.done is not None or self.status_done is not None
+
+    @property
+    def marks_dead(self) -> bool:
+        """True if a column marks dead rows."""
+        return self.dead is not None or self.status_dead is not None
+
+    @property
+    def deletes(self) -> bool:
+        """True if finished rows are deleted."""
+        return not self.marks_done and self.on_done is None
+
+    @property
+    def copies(self) -> bool:
+        """True if dead rows are copied to the broker's dead letters."""
+        return not self.marks_dead and self.on_dead is None
+
+    @property
     def stores_pauses(self) -> bool:
         """True if the table knows when a retry is due."""
         return self.due is not None or (self.on_retry is not None and "delay" in placeholders(self.on_retry))
 
     def queue_of(self, group: str) -> Hashable:
         """See `NamesQueue.queue_of`. A table has no groups."""
-        return self.table, self.queue and self.name, self.where
+        return self.table, self.queue and self.name, self.where, self.status_pending
 
     def capabilities(self, standard: Capabilities, subscription: Subscription) -> Capabilities:
         """Return the capabilities of a subscription, from those of the broker's standard table in the lease form.
@@ -148,6 +188,9 @@ class QueueTable(_Table, frozen=True, kw_only=True, repr_omit_defaults=True, for
         for option, text in [*texts.items(), *(("id", column) for column in self.ids or ("",))]:
             if not _is_text(text):
                 yield f"{option}={text!r}: text is needed, not empty and without NUL"
+        for state, value in self.statuses.items():
+            if type(value) is not int and not (type(value) is str and (not value or _is_text(value))):
+                yield f"status_{state}={value!r}: plain text or an integer is needed, as the column stores it"
         if self.form not in get_args(Form):
             yield f"form={self.form!r}: one of {', '.join(get_args(Form))} is needed"
         if self.lease is not None:
@@ -157,11 +200,16 @@ class QueueTable(_Table, frozen=True, kw_only=True, repr_omit_defaults=True, for
         if self.leased_until is None and (self.form == "lease" or self.token is not None):
             why = "form='lease'" if self.form == "lease" else "token="
             yield needs_column(why, "leased_until", "a timestamp that may be null")
-        if self.on_done is not None and self.dead is None and self.on_dead is None:
+        if self.on_done is not None and self.copies:
             yield needs_column("on_done=", "dead", "a timestamp that may be null") + ", or give on_dead="
-        columns = [*self.roles.items(), *(("id", column) for column in self.ids)]
+        if self.status is None and self.statuses:
+            yield needs_column(f"status_{next(iter(self.statuses))}=", "status", "text, an enum or an integer")
+        elif self.status is not None and self.status_pending is None:
+            yield "status= needs the value of the rows that wait: give status_pending="
+        if len(set(self.statuses.values())) < len(self.statuses):
+            yield "status_pending=, status_done= and status_dead= must differ, or rows could not be told apart"
         for role, column in self.roles.items():
-            other = next((other for other, same in columns if same == column and other != role), None)
+            other = next((other for other, same in self.columns if same == column and other != role), None)
             if role in WRITTEN and other is not None and (other not in WRITTEN or other > role):
                 yield f"column {column!r} is both {role}= and {other}=: give each role its own column"
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import math
+import re
 from base64 import b64encode
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Mapping
+from datetime import UTC, datetime
 from typing import Any, Final
 
 import msgspec
@@ -17,9 +20,10 @@ from streamfw.errors import Rejected
 from streamfw.message import CONTENT_TYPE, TOMBSTONE, Outgoing
 
 from .decoding import RowBodies
-from .options import QueueTable, needs_column
+from .facts import ColumnFacts
+from .options import TIMES, QueueTable, needs_column
 
-__all__ = ["ROWS", "check_message", "fields_of", "rejected", "values_of"]
+__all__ = ["ROWS", "check_message", "fields_of", "rejected", "values_of", "without_years"]
 
 # Headers that streamfw adds to any message: the content type, and trace context in the forms of OpenTelemetry.
 _DISPENSABLE: Final = (CONTENT_TYPE, "traceparent", "tracestate", "baggage", "b3", "uber-trace-id", "x-amzn-trace-id")
@@ -90,28 +94,48 @@ def fields_of(table: QueueTable, message: Outgoing) -> dict[str, object]:
     return fields
 
 
-def values_of(table: QueueTable, message: Outgoing, columns: Collection[str]) -> dict[str, object]:
+def values_of(table: QueueTable, message: Outgoing, columns: Mapping[str, ColumnFacts]) -> dict[str, object]:
     """Return the values of a new row by column, without nulls. The other `columns` take their defaults, and a back end
     adds the due time of `Outgoing.delay`. Raises `Rejected`.
 
     Body and headers are `bytes`. Bytes in fields are text in Base64. An option replaces a field, except for the message
-    id, which every message has.
+    id, which every message has. Values for generated columns are left out.
     """
     check_message(table, message)
-    fields = fields_of(table, message) if table.payload is None else {table.payload: message.body}
+    fields: dict[str, object] = fields_of(table, message) if table.payload is None else {table.payload: message.body}
     for name in fields:
         if name not in columns:
             raise rejected(table, message, f"there is no column for the field {name!r}{near(name, columns)}")
+    for role in TIMES:
+        name = getattr(table, role)
+        if isinstance(value := fields.get(name), str) and columns[name].kind in ("integer", "number"):
+            fields[name] = _seconds(value)
     try:
         headers = header_column.encode(message.headers) if table.headers else None
     except UnicodeEncodeError:
         raise rejected(table, message, "a header's name has lone surrogates, which are no text") from None
+    identity = columns.get(table.message_id or "")
+    numbered = identity is not None and identity.kind == "integer" and identity.has_default
     values = [
-        (table.message_id, message.message_id),
+        (None if numbered else table.message_id, message.message_id),
         *fields.items(),
         (table.queue, message.name),
         (table.key, message.key),
         (table.priority, message.priority or None),
         (table.headers, headers),
     ]
-    return {column: value for column, value in values if column is not None and value is not None}
+    return {name: value for name, value in values if name and value is not None and not columns[name].generated}
+
+
+def without_years(duration: str) -> str:
+    """Return a duration of ISO 8601 in days. pydantic writes 365 of them as a year, which Postgres takes as longer."""
+    return re.sub(r"P(\d+)Y(?:(\d+)D)?(?=T|$)", lambda one: f"P{365 * int(one[1]) + int(one[2] or 0)}D", duration)
+
+
+def _seconds(text: str) -> int | str:
+    """Return a time as seconds since 1970. The table judges any other text."""
+    try:
+        time = msgspec.convert(text, datetime)
+    except msgspec.ValidationError:
+        return text
+    return math.ceil(time.replace(tzinfo=time.tzinfo or UTC).timestamp())

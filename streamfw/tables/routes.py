@@ -79,7 +79,12 @@ class TableRoutes:
         for role, column in (("payload", known.payload), *roles.items()):
             if table.roles.get(role, column if role in roles else None) != column:
                 return f"{table.name!r} leads to table {table.table!r} with two different {role}=: make them the same"
-        self._exact[table.name] = msgspec.structs.replace(table, **roles)
+        if None not in (known.status, table.status) and known.status_pending != table.status_pending:
+            return f"{table.name!r} leads to table {table.table!r} with two status_pending=: give one another name="
+        merged = msgspec.structs.replace(table, **roles)
+        if table.status is None:
+            merged = msgspec.structs.replace(merged, status=known.status, status_pending=known.status_pending)
+        self._exact[table.name] = merged
         return None
 
     def note(self, subscription: Subscription) -> None:

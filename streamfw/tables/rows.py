@@ -16,14 +16,27 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Generator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from streamfw.brokerkit.leases.rows import Claim, LeasedDelivery, RowId, Version
 from streamfw.brokerkit.leases.suspects import ALONE, SURVIVED
 from streamfw.brokerkit.leases.table import BACK, DEFER, Ending, Table
 from streamfw.errors import BrokerRefused
 
-__all__ = ["FencedRows", "Obstacle", "Obstructed", "Rows", "Spared", "TableRow", "attempts_after", "recoveries"]
+__all__ = [
+    "PENDING",
+    "FencedRows",
+    "Obstacle",
+    "Obstructed",
+    "Rows",
+    "Spared",
+    "StillPending",
+    "TableRow",
+    "attempts_after",
+    "recoveries",
+]
+
+PENDING: Final = "streamfw: the row is still pending after its end, because of where=, on_done=, on_dead= or a trigger"
 
 Spared: TypeAlias = Mapping[RowId, str | None]
 """Rows that a claim must leave alone. In an ordered claim, all rows of the keys here wait too."""
@@ -55,6 +68,10 @@ class Obstructed(BrokerRefused):
     """A claim has failed because of these rows, and may succeed without them."""
 
     rows: Sequence[Obstacle] = ()
+
+
+class StillPending(BrokerRefused):
+    """A row would be claimed again after its end, so its settlement is rolled back."""
 
 
 class Rows(Table[TableRow], Protocol):

@@ -42,7 +42,7 @@ class MemoryRows:
         row |= {column: value for column, value in options.items() if column and value is not None}
         usual = {table.attempts: 0, table.priority: 0, table.due: now, table.created: now, table.order: number}
         defaults: dict[str | None, object] = {column: value for column, value in usual.items() if column in fields}
-        defaults |= {table.ids[-1]: identity, table.message_id: message.message_id}
+        defaults |= {table.ids[-1]: identity, table.message_id: message.message_id, table.status: table.status_pending}
         row |= {column: value for column, value in defaults.items() if column and row.get(column) is None}
         key = None if table.key is None or row.get(table.key) is None else str(row[table.key])
         return msgspec.structs.replace(message, name=name, key=key, body=_encode(row))

@@ -104,7 +104,7 @@ class PostgresAdministration(Feature, Administration, Retrying, Pausing, Message
         name, group = subscription.name, subscription.group
         if (reader := self.routes.reader_for(subscription)) is not None:
             return await read_rows(self._on_tables, reader, limit)
-        if not group and any(one.table.dead for one in self.routes.dying_at(name)):
+        if not group and any(one.table.marks_dead for one in self.routes.dying_at(name)):
             return await (await self.dead_letters(name)).list(limit)
         return await read_waiting(self._patient(), self.settings.schema, name, group.removesuffix(_STANDARD), limit)
 

@@ -5,18 +5,19 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Sequence
+from functools import partial
 
 import asyncpg
 import msgspec
 
 from streamfw.administration import RetryingMessage
 from streamfw.broker import DeadLetters, QueueStatus
-from streamfw.errors import BrokerRefused, NotPutBack
-from streamfw.message import Message, dead_letter_headers
+from streamfw.message import Message
 from streamfw.tables import QueueTable
+from streamfw.tables.commands import as_letter, refuse_hidden, statuses
 from streamfw.tables.routes import Reader, TableRoutes
 from streamfw_postgres.own.catalog import read_shape
-from streamfw_postgres.own.checks import column_mistakes
+from streamfw_postgres.own.checks import check_columns
 from streamfw_postgres.own.claims import ClaimSql
 from streamfw_postgres.own.sql import NOW, TableSql, all_of, statement_of
 from streamfw_postgres.publish.notifications import address_of
@@ -26,7 +27,7 @@ from streamfw_postgres.schema.identifiers import quoted
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.store.scripts import literal
 
-__all__ = ["DeadRows", "end_row_pauses", "fresh_values", "read_retried_rows", "read_rows", "read_tables", "sql_of"]
+__all__ = ["DeadRows", "end_row_pauses", "read_retried_rows", "read_rows", "read_tables", "sql_of"]
 
 log = logging.getLogger("streamfw.postgres")
 
@@ -34,8 +35,7 @@ log = logging.getLogger("streamfw.postgres")
 async def sql_of(fetch: Fetch, table: QueueTable) -> TableSql:
     """Return the parts of statements for a table, without its query. Raises `BrokerRefused` if it does not fit."""
     shape = await read_shape(fetch, table.table)
-    if mistakes := column_mistakes(table, shape):
-        raise BrokerRefused(f"Postgres: table {table.table!r}: {'; '.join(mistakes)}")
+    check_columns(table, shape)
     return TableSql(msgspec.structs.replace(table, query=None), shape)
 
 
@@ -46,16 +46,15 @@ async def _sql_on(role: DedicatedConnection, table: QueueTable) -> TableSql:
 def _dead(sql: TableSql) -> str:
     """Return the condition for dead rows. The service's own statement may have taken them out of the filter."""
     table = sql.table
-    marked = f"{sql['dead']} is {'true' if sql.column('dead').base == 'bool' else 'not null'}"
     where = f"({statement_of(table.where)})" if table.where and not table.on_dead else None
-    return all_of(marked, table.queue and f"{sql['queue']} = {literal(table.name)}", where)
+    return all_of(sql.dead, table.queue and f"{sql['queue']} = {literal(table.name)}", where)
 
 
 def _due(sql: TableSql, ordered: bool) -> str:
     """Return the condition that a row does not wait for its time, nor for that of an earlier row of its key."""
     if sql.table.due is None:
         return "true"
-    later = f"{sql['due']} > {NOW}"
+    later = sql.is_later("due")
     if not ordered or sql.table.key is None:
         return f"({later}) is not true"
     names = [f"streamfw_{place}" for place in range(len({sql.table.order, *sql.table.ids} - {None}))]
@@ -69,8 +68,8 @@ def _due(sql: TableSql, ordered: bool) -> str:
 def _age(sql: TableSql, role: str, where: str = "true") -> str:
     """Return the seconds since the oldest of some rows was created, or else got the time of `role`."""
     for one in ("created", role):
-        if one in sql.table.roles and sql.column(one).base != "bool":
-            oldest = f"min({sql[one]}) filter (where {where} and isfinite({sql[one]}))"
+        if one in sql.table.roles and not (one == "dead" and sql.column(one).is_flag):
+            oldest = f"min({sql.time(one)}) filter (where {where} and isfinite({sql.time(one)}))"
             return f"greatest(date_part('epoch', {NOW} - {oldest}), 0)"
     return "null::float8"
 
@@ -87,30 +86,22 @@ async def _status(role: DedicatedConnection, reader: Reader) -> list[QueueStatus
     in_work = leased if reader.table.form == "lease" else None
     numbers = {"waiting": waiting, "delayed": count - waiting - leased, "in_work": in_work, "oldest": oldest}
     found = [QueueStatus(name=reader.name, group=reader.group, **numbers)]
-    if reader.table.dead and reader.dead_letter:
+    if reader.table.marks_dead and reader.dead_letter:
         count, oldest = await role.row(f"select count(*), {_age(sql, 'dead')} from {sql.name} where {_dead(sql)}")
         found.append(QueueStatus(name=reader.dead_letter, group="", waiting=count, delayed=0, in_work=0, oldest=oldest))
     return found
 
 
 async def read_tables(role: DedicatedConnection, routes: TableRoutes, readers: Sequence[Reader]) -> list[QueueStatus]:
-    """Return the status of the `readers`, and of the names that patterns have led into a column for them. A table that
-    cannot be read has no numbers. Locked rows count as waiting."""
-    found: list[QueueStatus] = []
-    for reader in readers:
-        try:
-            if not reader.is_pattern:
-                found += await _status(role, reader)
-                continue
-            sql = await _sql_on(role, reader.table)
-            kept = f"({sql.unended}) or {sql['dead']}::text <> 'false'" if reader.table.dead else sql.unended
-            names = await role.fetch(f"select distinct {sql['queue']}::text from {sql.name} where {kept} order by 1")
-            for one in routes.matching(reader, [row[0] for row in names if row[0]], readers):
-                found += await _status(role, one)
-        except BrokerRefused as error:
-            log.warning("%s", error)
-            found.append(QueueStatus(name=reader.name, group=reader.group))
-    return found
+    """See `statuses`. Locked rows count as waiting."""
+
+    async def names(table: QueueTable) -> list[str]:
+        sql = await _sql_on(role, table)
+        kept = f"({sql.waiting}) or {sql.dead}" if table.marks_dead else sql.waiting
+        found = await role.fetch(f"select distinct {sql['queue']}::text from {sql.name} where {kept} order by 1")
+        return [row[0] for row in found if row[0]]
+
+    return await statuses(routes, readers, partial(_status, role), names, log)
 
 
 async def _messages(
@@ -127,7 +118,7 @@ async def _messages(
         _message_id(sql),
         column("key", "{}::text"),
         column("attempts", "coalesce({}, 0)", "0"),
-        column("created", "date_part('epoch', {})"),
+        f"date_part('epoch', {sql.time('created')})" if table.created else "null",
         column("headers", "{}" if raw else "convert_to({}::text, 'UTF8')"),
         told or column("error", "{}::text"),
     ]
@@ -164,7 +155,7 @@ async def read_rows(role: DedicatedConnection, reader: Reader, limit: int) -> li
 
 
 def _retried(sql: TableSql) -> str:
-    return all_of(sql.pending, f"{sql['attempts']} > 0 and {sql['due']} > {NOW} and isfinite({sql['due']})")
+    return all_of(sql.pending, f"{sql['attempts']} > 0 and {sql.is_later('due')} and isfinite({sql.time('due')})")
 
 
 async def read_retried_rows(
@@ -174,7 +165,7 @@ async def read_retried_rows(
     if reader.table.due is None or reader.table.attempts is None:
         return []
     sql = await _sql_on(role, reader.table)
-    due = f"extract(epoch from {sql['due']})::text"
+    due = f"extract(epoch from {sql.time('due')})::text"
     return [
         RetryingMessage(
             **{**msgspec.structs.asdict(message), "attempt": message.attempt + 1},
@@ -191,19 +182,8 @@ async def end_row_pauses(role: DedicatedConnection, reader: Reader, message_ids:
         return 0
     sql = await _sql_on(role, reader.table)
     chosen = f"{_retried(sql)} and {_message_id(sql)} = any($1::text[])"
-    return await role.count(f"update {sql.name} set {quoted(reader.table.due)} = {NOW} where {chosen}", message_ids)
-
-
-def fresh_values(sql: TableSql) -> dict[str, str]:
-    """Return the values by column that make a row new again."""
-    values: dict[str, str] = {}
-    for role, name in sql.table.roles.items():
-        column = sql.column(role)
-        blank = {"attempts": "0", "due": NOW}.get(role, "false" if column.base == "bool" else None)
-        required = {"leased_until": "'epoch'", "error": "''"}.get(role)
-        if role in ("attempts", "due", "done", "dead", "leased_until", "error"):
-            values[name] = f"({blank or (None if column.nullable else required) or 'null'})::{column.type}"
-    return values
+    now = sql.stored("due")
+    return await role.count(f"update {sql.name} set {quoted(reader.table.due)} = {now} where {chosen}", message_ids)
 
 
 class DeadRows(DeadLetters):
@@ -216,12 +196,7 @@ class DeadRows(DeadLetters):
         """See `DeadLetters.list`."""
         reader, sql = self._reader, await _sql_on(self._role, self._reader.table)
         found = await _messages(self._role, sql, reader.dead_letter or "", _dead(sql), sql.order("dead"), limit)
-        for letter, error in found:
-            letter.raw_headers = dead_letter_headers(
-                letter.headers, error, "", reader.name, reader.group, letter.attempt or 1
-            )
-            letter.attempt = 1
-        return [letter for letter, _ in found]
+        return [as_letter(row, error, reader) for row, error in found]
 
     async def _chosen(self) -> tuple[TableSql, str]:
         sql = await _sql_on(self._role, self._reader.table)
@@ -230,7 +205,7 @@ class DeadRows(DeadLetters):
     async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
         """See `DeadLetters.requeue`. If a row would still not be claimed, all stay dead."""
         (sql, chosen), table = await self._chosen(), self._reader.table
-        values = ", ".join(f"{quoted(name)} = {value}" for name, value in fresh_values(sql).items())
+        values = ", ".join(f"{column} = {value}" for column, value in sql.fresh().items())
         reset = (
             f"with streamfw_c as (update {sql.name} set {values} where {chosen} returning {sql.pending} as pending) "
             "select count(*), count(*) filter (where pending is not true) from streamfw_c"
@@ -239,12 +214,7 @@ class DeadRows(DeadLetters):
         async def work(connection: asyncpg.Connection) -> int:
             async with connection.transaction():
                 ((done, hidden),) = await connection.fetch(reset, message_ids)
-                if hidden:
-                    raise NotPutBack(
-                        f"Postgres: no row of table {table.table!r} was put back, because {hidden} would still not be "
-                        "claimed: undo what on_dead= or a trigger has changed, so that they meet where=",
-                        0,
-                    )
+                refuse_hidden(table, hidden)
                 return int(done)
 
         done = await self._role.run(work)

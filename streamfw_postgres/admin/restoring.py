@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 
 import asyncpg
 
 from streamfw.errors import BrokerRefused
 from streamfw.tables import QueueTable
+from streamfw.tables.commands import restore_row
 from streamfw.tables.routes import TableRoutes
 from streamfw_postgres.errors import translated
 from streamfw_postgres.own.sql import TableSql, all_of
 from streamfw_postgres.schema.identifiers import quoted
 
-from .own_tables import fresh_values, sql_of
+from .own_tables import sql_of
 
 __all__ = ["Restorer"]
 
@@ -27,47 +29,48 @@ class Restorer:
 
     async def restore(self, name: str, row: bytes) -> str | None:
         """Restore a row that was published to `name`. Return why that is impossible."""
-        if (reader := self._routes.reader_of(name)) is None:
-            return f"they are rows of the table of {name!r}, which is not known here: give --app, or configure routes"
-        connection, table = self._connection, reader.table
-        try:
+        connection = self._connection
+
+        async def read(table: QueueTable) -> _CopiedRow:
             if table not in self._known:
                 self._known[table] = await sql_of(lambda sql, values: connection.fetchval(sql, *values), table)
-            async with connection.transaction():
-                await self._restore(self._known[table], row)
-        except asyncpg.PostgresError as error:
-            if translated(error, "").transient:
-                raise
-            return f"table {table.table!r} refuses them: {str(error).splitlines()[0]}"
-        except BrokerRefused as error:
-            return str(error)
-        return None
+            return _CopiedRow(connection, self._known[table], row.decode())
 
-    async def _restore(self, sql: TableSql, raw: bytes) -> None:
         try:
-            text = raw.decode()
-            fields = dict(json.loads(text, parse_int=str))
-        except (ValueError, TypeError, RecursionError):
-            raise BrokerRefused("the header with their row is damaged") from None
-        fresh, columns, name = fresh_values(sql), sql.shape.columns, sql.table.table
-        given = f"json_populate_record(null::{sql.name}, $1::text::json) streamfw_r"
-        if sql.table.done is not None:  # the row is still there, unless the service has removed it
-            same = all_of(*(f"{sql.alias}.{quoted(one)} = streamfw_r.{quoted(one)}" for one in sql.table.ids))
-            values = ", ".join(f"{quoted(column)} = {value}" for column, value in fresh.items())
-            reset = f"update {sql.name} set {values} from {given} where {same} and not ({sql.unended}) returning true"
-            if await self._connection.fetchval(reset, text):
-                return
-        if gone := [column for column, value in fields.items() if column not in columns and value is not None]:
-            raise BrokerRefused(f"table {name!r} has no column {gone[0]!r} any more, so its value would be lost")
+            async with connection.transaction():
+                return await restore_row(self._routes, name, read)
+        except asyncpg.PostgresError as error:
+            if not isinstance(translated(error, ""), BrokerRefused):
+                raise
+            return f"the table of {name!r} refuses them: {str(error).splitlines()[0]}"
+
+
+class _CopiedRow:
+    """See `CopiedRow`."""
+
+    def __init__(self, connection: asyncpg.Connection, sql: TableSql, text: str) -> None:
+        self._connection, self._sql, self._text, self.facts = connection, sql, text, sql.shape
+        self._given = f"json_populate_record(null::{sql.name}, $1::text::json) streamfw_r"
+        self.fields: dict[str, object] = json.loads(text, parse_int=str)
+        if type(self.fields) is not dict:
+            raise ValueError("an object is needed")
+
+    async def reset(self) -> bool:
+        sql = self._sql
+        same = all_of(*(f"{sql.alias}.{quoted(one)} = streamfw_r.{quoted(one)}" for one in sql.table.ids))
+        values = ", ".join(f"{column} = {value}" for column, value in sql.fresh().items())
+        reset = f"update {sql.name} set {values} from {self._given} where {same} and not ({sql.unended}) returning true"
+        return bool(await self._connection.fetchval(reset, self._text))
+
+    async def insert(self, columns: Sequence[str]) -> str | None:
         selected = {}
-        for column in (columns[one] for one in fields if one in columns and not columns[one].generated):
+        for column in (self.facts.columns[name] for name in columns):
             value = f"streamfw_r.{quoted(column.name)}"
-            only_json_null = column.base in ("json", "jsonb") and not column.nullable
+            only_json_null = column.kind == "json" and not column.nullable
             selected[quoted(column.name)] = f"coalesce({value}, 'null')" if only_json_null else value
-        selected |= {quoted(column): value for column, value in fresh.items()}
+        selected |= self._sql.fresh()
         insert = (
-            f"insert into {sql.name} ({', '.join(selected)}) overriding system value "
-            f"select {', '.join(selected.values())} from {given} returning true"
+            f"insert into {self._sql.name} ({', '.join(selected)}) overriding system value "
+            f"select {', '.join(selected.values())} from {self._given} returning true"
         )
-        if not await self._connection.fetchval(insert, text):
-            raise BrokerRefused(f"a trigger of table {name!r} skips them")
+        return None if await self._connection.fetchval(insert, self._text) else "a trigger skips them"

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 import msgspec
 
 from streamfw.errors import BrokerRefused
+from streamfw.tables.facts import ColumnFacts, Kind, TableFacts
 
 __all__ = ["Column", "Shape", "read_shape"]
 
@@ -15,12 +17,13 @@ __all__ = ["Column", "Shape", "read_shape"]
 # everything and no restrictive one applies.
 _SHAPE: Final = """
 select json_build_object(
-  'oid', c.oid::bigint, 'schema', n.nspname, 'name', c.relname, 'kind', c.relkind,
+  'oid', c.oid::bigint, 'schema', n.nspname, 'name', c.relname, 'is_view', c.relkind not in ('r', 'p'),
   'columns', (select coalesce(json_object_agg(a.attname, json_build_object(
       'name', a.attname, 'type', format_type(a.atttypid, a.atttypmod), 'base', b.typname, 'modifier', b.modifier,
       'nullable', not (a.attnotnull or b.required), 'has_default', a.atthasdef or a.attidentity <> '' or b.has_default,
       'generated', a.attgenerated <> '', 'always', a.attidentity = 'a',
       'loose', a.attcollation in (select oid from pg_collation where not collisdeterministic),
+      'labels', array(select e.enumlabel from pg_enum e where e.enumtypid = b.oid order by e.enumsortorder),
       'may_update', has_column_privilege(c.oid, a.attnum, 'update')) order by a.attnum), '{}')
     from pg_attribute a cross join lateral (
       with recursive t (oid, modifier, required, has_default) as (
@@ -30,13 +33,14 @@ select json_build_object(
         from t join pg_type d on d.oid = t.oid and d.typtype = 'd')
       select y.typname, t.* from t join pg_type y on y.oid = t.oid and y.typtype <> 'd') b
     where a.attrelid = c.oid and a.attnum > 0 and not a.attisdropped),
-  'indexes', array(select json_build_object(
+  'indexes', array(select json_build_object('name', i.indexrelid::regclass::text,
       'unique', i.indisunique and i.indpred is null, 'partial', i.indpred is not null, 'columns', array(
         select a.attname from unnest(i.indkey::int2[]) with ordinality k (number, place)
         left join pg_attribute a on a.attrelid = c.oid and a.attnum = k.number
         where k.place <= i.indnkeyatts order by k.place))
     from pg_index i where i.indrelid = c.oid and i.indisvalid order by i.indisprimary desc),
-  'references', array(select json_build_array(f.conrelid::regclass::text, f.confdeltype in ('a', 'r'))
+  'references', array(select json_build_object(
+      'table', f.conrelid::regclass::text, 'forbids', f.confdeltype in ('a', 'r'))
     from pg_constraint f where f.contype = 'f' and (f.confrelid = c.oid
       or f.confrelid in (select relid from pg_partition_tree(c.oid)))),
   'rights', array(select r from unnest(array['select', 'insert', 'update', 'delete']) r
@@ -62,35 +66,41 @@ where position(replace(c.relname, '"', '') in replace(g.name, '"', '')) > 0 and 
     or g.name in (s.plain, s.short, s.whole, s.schema || '.' || s.quoted, n.nspname || '.' || s.quoted))
 order by s.visible and c.relname = g.name desc limit 1"""
 
+_KINDS: Final[Mapping[str, Kind]] = {
+    **dict.fromkeys(("int8", "int4", "int2"), "integer"),
+    **dict.fromkeys(("numeric", "float8", "float4"), "number"),
+    **dict.fromkeys(("text", "varchar", "bpchar", "citext"), "text"),
+    **dict.fromkeys(("timestamptz", "timestamp"), "timestamp"),
+    **dict.fromkeys(("jsonb", "json"), "json"),
+    "bool": "boolean",
+    "bytea": "bytes",
+    "uuid": "uuid",
+    "date": "date",
+}
 
-class Column(msgspec.Struct, frozen=True):
-    """`type`: as SQL. `base`: the name of the type below its domains, with its `modifier`. `always`: an identity column
-    that is ``generated always``. `loose`: its collation is not deterministic."""
 
-    name: str
-    type: str
+class Column(ColumnFacts, frozen=True, kw_only=True):
+    """`base`: the name of the type below its domains, with its `modifier`. `always`: an identity column that is
+    ``generated always``."""
+
     base: str
     modifier: int
-    nullable: bool
-    has_default: bool
-    generated: bool
     always: bool
     may_update: bool
-    loose: bool = False
+
+    def __post_init__(self) -> None:
+        derive = partial(msgspec.structs.force_setattr, self)
+        derive("kind", "enum" if self.labels else _KINDS.get(self.base, "other"))
+        derive("loose", self.loose or self.base in ("interval", "jsonb"))
+        if self.kind == "integer":
+            derive("largest", 2 ** (8 * int(self.base[-1]) - 1) - 1)
+        if self.base in ("varchar", "bpchar") and self.modifier >= 0:
+            derive("length", self.modifier - 4)
 
 
-class Index(msgspec.Struct, frozen=True):
-    """`columns`: None for an expression. `unique`: over all rows."""
-
-    unique: bool
-    partial: bool
-    columns: list[str | None]
-
-
-class Shape(msgspec.Struct, frozen=True):
+class Shape(TableFacts, frozen=True, kw_only=True):
     """A table as the current user sees it.
 
-    - `references`: the tables with a foreign key to it, and whether that forbids a deletion.
     - `has_triggers`: it or its partitions may have some.
     - `in_utc`: the session's time zone is UTC.
     """
@@ -98,10 +108,7 @@ class Shape(msgspec.Struct, frozen=True):
     oid: int
     schema: str
     name: str
-    kind: str
-    columns: dict[str, Column]
-    indexes: list[Index]
-    references: list[tuple[str, bool]]
+    columns: Mapping[str, Column]
     rights: set[str]
     has_schema: bool
     has_rules: bool

@@ -45,16 +45,21 @@ class ClaimSql:
         self._not_spared = sql.is_not_among(_parameters(7))
         self._no_retry: str | None = None
         if not retries_hold_key and table.due and table.attempts:
-            self._no_retry = f"({sql['due']} > {NOW} and {sql['attempts']} > 0) is not true"
+            self._no_retry = f"({sql.is_later('due')} and {sql['attempts']} > 0) is not true"
         self._lock = _LOCK.format(sql.alias)
         given = f"{sql.name}, {sql.given(_parameters(1))}"
         body = f"from {given}, {self.body()} where {sql.is_given()}"
         self.sizes = f"select {sql.id}, octet_length(streamfw_body) {body}"
         self.bodies = f"select {sql.id}, streamfw_body {body}"
-        self.next_due = table.due and (
-            f"select date_part('epoch', {NOW}), (select date_part('epoch', {sql['due']} - {NOW}) from {sql.name} "
-            f"where {sql.pending} and {sql['due']} > least({NOW}, to_timestamp($2::float8)) "
-            f"and {sql['due']} < {NOW} + $1::float8 * interval '1 s' order by {sql['due']} limit 1)"
+        self.next_due = table.due and self._next_due()
+
+    def _next_due(self) -> str:
+        sql = self._sql
+        after = sql.stored("due", f"least({NOW}, to_timestamp($2::float8))")
+        before = sql.stored("due", f"{NOW} + $1::float8 * interval '1 s'", "ceil")
+        return (
+            f"select date_part('epoch', {NOW}), (select date_part('epoch', {sql.time('due')} - {NOW}) from {sql.name} "
+            f"where {sql.pending} and {sql['due']} > {after} and {sql['due']} < {before} order by {sql['due']} limit 1)"
         )
 
     def body(self) -> str:
@@ -95,9 +100,9 @@ class ClaimSql:
                 column("headers", "{}" if raw else "convert_to(nullif({}::text, 'null'), 'UTF8')"),
                 f"case when octet_length(streamfw_body) <= {inline} then streamfw_body end",
                 column("message_id", "{}::text"),
-                column("created", "date_part('epoch', {})"),
+                f"date_part('epoch', {sql.time('created')})" if "created" in roles else "null",
                 "streamfw_rows",
-                "null" if attempt else f"(extract(epoch from {sql['leased_until']}) * 1000000)::bigint",
+                "null" if attempt else sql.fence,
                 expired,
                 lock,
             ]
@@ -139,7 +144,7 @@ class ClaimSql:
     def _picked(self) -> str:
         sql = self._sql
         ids = ", ".join(f"{column} as {name}" for column, name in zip(sql.ids, sql.id_names, strict=True))
-        expired = f"coalesce({sql['leased_until']} > 'epoch', false)" if sql.table.leased_until else "false"
+        expired = f"coalesce({sql.time('leased_until')} > 'epoch', false)" if sql.table.leased_until else "false"
         return f"{ids}, {expired} as streamfw_expired"
 
     def _is_picked(self) -> str:
@@ -165,7 +170,7 @@ order by {self._order(by_key)}"""
         sql, ids = self._sql, ", ".join(self._sql.ids)
 
         # One step passes all keys without a due row. The planner cannot take an index on the time for a ``case``.
-        due = sql.table.due and f"case when {sql['due']} > {NOW} then false else true end"
+        due = sql.table.due and f"case when {sql.is_later('due')} then false else true end"
 
         def first(after: str) -> str:
             return f"select {sql['key']} from {sql.name} where {all_of(sql.pending, due, after)} order by 1 limit 1"

@@ -100,6 +100,10 @@ def _columns(readers: Sequence[Reader], fields: Mapping[str, Wanted]) -> dict[st
     for role, name in (pair for reader in readers for pair in reader.table.roles.items()):
         if role == "key" and name in typed:
             columns.setdefault(name, typed[name])
+        elif role == "status":
+            waits = next(one.table.statuses["pending"] for one in readers if one.table.status == name)
+            kind, default = ("text", _text(waits)) if isinstance(waits, str) else ("integer", str(waits))
+            columns.setdefault(name, f"{kind} not null default {default}")
         elif role in ("done", "dead") and typed.get(name) == "boolean":
             columns.setdefault(name, "boolean not null default false")
         elif role != "order" or name not in (table.due, table.created):
@@ -110,7 +114,9 @@ def _columns(readers: Sequence[Reader], fields: Mapping[str, Wanted]) -> dict[st
 def _indexes(reader: Reader, name: str, columns: Mapping[str, str]) -> Iterator[str]:
     table = reader.table
     marks = [(quoted(one), columns[one].startswith("bool")) for one in (table.done, table.dead) if one]
-    open_rows = " and ".join(f"not {column}" if flag else f"{column} is null" for column, flag in marks)
+    unmarked = [f"not {column}" if flag else f"{column} is null" for column, flag in marks]
+    waiting = [f"{quoted(table.status)} = {_text(str(table.status_pending))}"] if table.status else []
+    open_rows = " and ".join(unmarked + waiting)
     if reader.ordered or open_rows or table.queue or table.priority or table.due or table.order:
         yield index_of(table, name, reader.ordered, open_rows) + ";"
     if table.dead:

@@ -9,16 +9,15 @@ from typing import Final
 from streamfw.brokerkit.leases.table import DEAD, DEFER, DONE, RETRY, Ending
 from streamfw.outcome import ACK, DeadLetter
 from streamfw.tables.placeholders import filled
-from streamfw.tables.rows import TableRow
+from streamfw.tables.rows import PENDING, TableRow
 from streamfw_postgres.schema.identifiers import quoted
 from streamfw_postgres.store.scripts import literal
 
 from .sql import HELD, NOW, TableSql, all_of, statement_of
 
-__all__ = ["LOST", "PENDING", "EndSql", "reason_of"]
+__all__ = ["LOST", "EndSql", "reason_of"]
 
 LOST: Final = "streamfw: a row was lost"
-PENDING: Final = "streamfw: the row is still pending after its end, because of where=, on_done=, on_dead= or a trigger"
 _OUTCOME: Final = {
     "fence": "bigint",
     "attempt": "int",
@@ -53,7 +52,7 @@ class EndSql:
     def __init__(self, sql: TableSql, letters: tuple[str, str] | None) -> None:
         self._sql, self._letters, table = sql, letters, sql.table
         self._hooks = {DONE: table.on_done, RETRY: table.on_retry, DEFER: table.on_retry, DEAD: table.on_dead}
-        self._deletes = table.done is None and table.on_done is None
+        self._deletes = table.deletes
         self.copies = letters is not None
         self.finish = self._finishing(self._given(fence="bigint", attempt="int"), sql.is_ours())
         self.write = self._writing()
@@ -96,7 +95,7 @@ select streamfw_id from streamfw_p"""
         return (
             f"update {sql.name} set {', '.join(values)} from {self._given(attempt='int')} "
             f"where {sql.is_given()} and {self._after(1)}::bigint <> 0 "
-            f"returning {sql.id}, (extract(epoch from {sql['leased_until']}) * 1000000)::bigint"
+            f"returning {sql.id}, {sql.fence}"
         )
 
     def store_attempts(self) -> str:
@@ -113,13 +112,11 @@ select streamfw_id from streamfw_p"""
         sql, roles = self._sql, self._sql.table.roles
         values = self._attempts()
         if "leased_until" in roles:
-            free = "null" if sql.column("leased_until").nullable else "'epoch'"
-            values += [
-                f"{quoted(roles['leased_until'])} = case when {suspect} then {NOW} - '1 s'::interval else {free} end"
-            ]
+            expired = sql.stored("leased_until", f"{NOW} - '1 s'::interval")
+            until = f"case when {suspect} then {expired} else {sql.blank('leased_until')} end"
+            values += [f"{quoted(roles['leased_until'])} = {until}"]
         if "token" in roles:
-            none = "lpad('', 32, '0')::uuid" if sql.column("token").base == "uuid" else "'0'"
-            values += [f"{quoted(roles['token'])} = {'null' if sql.column('token').nullable else none}"]
+            values += [f"{quoted(roles['token'])} = {sql.blank('token')}"]
         return values
 
     def _changing(self, values: Sequence[str], given: str, where: str, returning: str) -> str:
@@ -133,17 +130,21 @@ select streamfw_id from streamfw_p"""
         if self._deletes:
             return f"delete from {sql.name} using {given} where {where}"
         values = [*self._released(), *([f"{quoted(done)} = {sql.ended('done')}"] if done else [])]
+        if sql.table.status is not None and sql.table.status_done is not None:
+            values += [f"{quoted(sql.table.status)} = {sql.value('status', sql.table.status_done)}"]
         return self._changing(values, given, where, "1").removesuffix(" returning 1")
 
     def _writing(self) -> str:
         sql, roles = self._sql, self._sql.table.roles
         finished = f"streamfw_kind in ({DONE}, {DEAD})" if self.copies else f"streamfw_kind = {DONE}"
         dead = f"streamfw_kind = {DEAD}"
-        changes = {
-            role: (when, sql.ended(role)) for role, when in (("done", finished), ("dead", dead)) if role in roles
-        }
+        ends = {"done": finished, "dead": dead}
+        changes = {role: (when, sql.ended(role)) for role, when in ends.items() if role in roles}
+        if states := {ends[state]: value for state, value in sql.table.statuses.items() if state in ends}:
+            cases = " ".join([f"when {when} then {sql.value('status', value)}" for when, value in states.items()])
+            changes["status"] = f"({' or '.join(states)})", f"case {cases} end"
         if "due" in roles:
-            changes["due"] = "streamfw_after > 0", f"{NOW} + streamfw_after * interval '1 s'"
+            changes["due"] = "streamfw_after > 0", sql.later("due", "streamfw_after")
         if "error" in roles:
             changes["error"] = dead, f"streamfw_error::{sql.column('error').type}"
         values = self._released("streamfw_suspect") + [
@@ -159,7 +160,7 @@ select streamfw_id from streamfw_p"""
         parts += [f"streamfw_kept as ({self._changing(values, 'streamfw_u', kept, returning)})"]
         ours = "select * from streamfw_kept"
         if values and sql.shape.has_triggers:  # a trigger may skip an update that changes nothing
-            marked = [changes[role][0] for role in ("done", "dead") if role in changes]
+            marked = [changes[role][0] for role in ("done", "dead", "status") if role in changes]
             same = all_of(kept, f"coalesce(streamfw_fence, {HELD}) = {HELD}", *(f"not {when}" for when in marked))
             parts += [f"streamfw_same as ({self._changing([], 'streamfw_u', same, returning)})"]
             ours += " union select * from streamfw_same"

@@ -16,17 +16,18 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from streamfw.errors import BrokerRefused, PublishError, TooLarge
+from streamfw.errors import PublishError, TooLarge
 from streamfw.message import Outgoing
 from streamfw.tables import QueueTable
-from streamfw.tables.publishing import rejected, values_of
+from streamfw.tables.filling import new_values
+from streamfw.tables.publishing import rejected, values_of, without_years
 from streamfw_postgres.publish.notifications import address_of
 from streamfw_postgres.publish.storing import Fetch
 from streamfw_postgres.schema.identifiers import quoted
 
 from .catalog import Column, Shape, read_shape
-from .checks import INTEGERS, column_mistakes
-from .sql import NOW
+from .checks import check_columns
+from .sql import TableSql
 from .wakes import CAN_WAKE
 
 __all__ = ["Insert", "NewRow", "TableInserts"]
@@ -58,21 +59,14 @@ class Insert:
             self._name = f"{quoted(shape.schema)}.{self._name}"
         self._defaulted = frozenset(name for name, column in self._columns.items() if column.has_default)
         self._fields = {name: f"c{place}" for place, name in enumerate([_DELAY, *self._columns])}
-        usual = {"due": NOW, "created": NOW, "attempts": "0", "priority": "0"}
-        self._usual = {name: usual[role] for role, name in table.roles.items() if role in usual}
-        required = {"done": "false", "dead": "false", "error": "''", "leased_until": "'epoch'"}
-        for role, name in table.roles.items():  # an ORM such as Django keeps its defaults out of the database
-            if role in required and not self._columns[name].nullable:
-                self._usual[name] = f"{required[role]}::{self._columns[name].type}"
-        self._usual = {name: value for name, value in self._usual.items() if name not in self._defaulted}
+        self._sql = sql = TableSql(table, shape)
+        self._usual = {table.roles[role]: sql.value(role, value) for role, value in new_values(table, shape).items()}
 
     def row(self, place: int, message: Outgoing) -> NewRow:
         """Return the row for a message. Raises `Rejected`."""
         table, values = self._table, {}
         for name, value in values_of(table, message, self._columns).items():
             column = self._columns[name]
-            if column.generated or (value is message.message_id and column.has_default and column.base in INTEGERS):
-                continue
             try:
                 values[name] = self._value(column, value)
             except (ValueError, OverflowError) as error:
@@ -104,8 +98,9 @@ class Insert:
             raise ValueError("text cannot hold a NUL character")
         if column.base == "timestamp" and isinstance(value, str) and _OFFSET.search(value):  # the server would drop it
             return dt.datetime.fromisoformat(value).astimezone(dt.UTC).isoformat()
-        if column.base == "interval" and isinstance(value, str) and value.startswith("-P"):
-            return re.sub(r"[\d.]+", r"-\g<0>", value[1:])
+        if column.base == "interval" and isinstance(value, str):
+            value = without_years(value)
+            return re.sub(r"[\d.]+", r"-\g<0>", value[1:]) if value.startswith("-P") else value
         return value
 
     def runs(self, rows: Sequence[NewRow]) -> Iterator[list[NewRow]]:
@@ -133,8 +128,7 @@ class Insert:
                 value = f"{field}::{column.base}" if is_json else field
                 values[name] = f"coalesce({value}, {values[name]})" if name in values else value
         if _DELAY in given and (due := self._table.due):
-            digits = self._columns[due].modifier  # a coarse column must not round the time down
-            later = f"{NOW} + (c0 + {0.5 * 10.0**-digits if 0 <= digits < 6 else 0:f}) * interval '1 s'"
+            later = self._sql.later("due", "c0")
             values[due] = f"coalesce({later}, {values[due]})" if due in values else later
         columns = f" ({', '.join(map(quoted, values))})" if values else ""
         sql = (
@@ -161,8 +155,7 @@ class TableInserts:
 
     async def _read(self, fetch: Fetch, table: QueueTable) -> Insert:
         shape = await read_shape(fetch, table.table)
-        if mistakes := column_mistakes(table, shape):
-            raise BrokerRefused(f"Postgres: table {table.table!r}: {'; '.join(mistakes)}")
+        check_columns(table, shape)
         wakes = self._wakes if self._wakes is not None and await fetch(CAN_WAKE, [self._wakes]) else None
         if wakes != self._wakes and not self._warned:
             self._warned = True

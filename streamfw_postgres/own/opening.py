@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Final, TypeVar
 
 import asyncpg
@@ -15,8 +15,8 @@ from streamfw.brokerkit.leases.table import DEAD, DONE, RETRY, Ending
 from streamfw.errors import BrokerRefused
 from streamfw.outcome import DeadLetter
 from streamfw.tables import QueueTable
-from streamfw.tables.decoding import RowBodies
 from streamfw.tables.rows import TableRow
+from streamfw.tables.rules import body_columns, warn_of_index
 from streamfw.tables.source import RowSource
 from streamfw_postgres.advisory.locks import AdvisoryLocks
 from streamfw_postgres.consume.host import Host
@@ -26,7 +26,7 @@ from streamfw_postgres.sessions.database import Database
 from streamfw_postgres.sessions.shared import SessionPool, SharedConnection
 
 from .catalog import Shape, read_shape
-from .checks import index_of, subscriber_mistakes
+from .checks import check_subscriber, index_of, refuse
 from .rows import OwnRows
 from .sources import OwnAdvisorySource, OwnLeaseSource, OwnLockSource
 from .sql import TableSql, statement_of
@@ -70,7 +70,7 @@ class OwnTables:
     async def rows(self, subscription: Subscription, table: QueueTable) -> OwnRows:
         """Return the statements for a subscription. Raises `BrokerRefused` with all that is wrong with the table."""
         shape, host = await self.shape(table), self._host
-        _refuse(table, subscriber_mistakes(table, shape, subscription))
+        check_subscriber(table, shape, subscription)
         sql, name = TableSql(table, shape), f"table {table.table!r}"
         reading = SharedConnection(f"claiming from {name}", self.sessions)
         roles = (
@@ -106,22 +106,9 @@ class OwnTables:
             query = f"with claimed as (select * from {sql.name}) select * from ({statement_of(table.query)}) q"
             described = await _tried(role, table, "query=", lambda connection: connection.prepare(query))
             found = [(one.name, one.type.name) for one in described.get_attributes()]
-        columns, names = dict(found), [name for name, _ in found]
-        if table.payload is not None:
-            columns = {name: base for name, base in found if name == table.payload}
-            _refuse(table, [f"query= returns no column {table.payload!r}, which is the payload"] * (not columns))
-        elif isinstance(decoder, RowBodies):
-            _refuse(table, decoder.mistakes(columns))
-            columns = {name: base for name, base in found if decoder.takes(name)}
-        _refuse(
-            table, [f"query= returns several columns {one!r}: rename one" for one in columns if names.count(one) > 1]
-        )
-        return columns
-
-
-def _refuse(table: QueueTable, mistakes: Sequence[str]) -> None:
-    if mistakes:
-        raise BrokerRefused(f"Postgres: table {table.table!r}: {'; '.join(mistakes)}")
+        taken, mistakes = body_columns(table, [name for name, _ in found], decoder)
+        refuse(table, mistakes)
+        return {name: base for name, base in found if name in taken}
 
 
 async def _tried(
@@ -159,22 +146,22 @@ async def _try_statements(role: SharedConnection, own: OwnRows, subscription: Su
         )
     for option, statement in _hooks(own):
         await plan(option, statement)
-    keeps_rows = table.done or table.dead or table.where or table.queue
+    keeps_rows = table.done or table.dead or table.status or table.where or table.queue
     narrowed = "Index Cond" in claim or any(index.partial for index in sql.shape.indexes)
     if ("Sort" in claim and "Presorted Key" not in claim and "Merge Append" not in claim) or (
         keeps_rows and not narrowed
     ):
-        log.warning(
-            "table %r has no index for its claims, so each one may read all rows%s", table.table, _advice(sql, ordered)
-        )
+        _advise(sql, ordered)
 
 
-def _advice(sql: TableSql, ordered: bool) -> str:
+def _advise(sql: TableSql, ordered: bool) -> None:
     table = sql.table
     changing = _CHANGING.search(table.where or "")
-    open_rows = (sql.unended if table.queue or changing else sql.pending).removeprefix("true and ").removeprefix("true")
+    open_rows = (sql.waiting if table.queue or changing else sql.pending).removeprefix("true and ").removeprefix("true")
     index = re.sub(r"\s*\n\s*", " ", index_of(table, sql.name, ordered, open_rows))
-    return " (add the constant parts of where= to the condition of this one)" * bool(changing) + f": {index}"
+    warn_of_index(
+        table, log, index, " (add the constant parts of where= to the condition of this one)" * bool(changing)
+    )
 
 
 def _hooks(own: OwnRows) -> Iterator[tuple[str, str]]:

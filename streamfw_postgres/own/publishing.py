@@ -51,7 +51,7 @@ class TablePublisher:
             return [Unavailable(str(error), name=one.name, message_id=one.message_id) for one in messages]
         failed: dict[int, BrokerError] = {}
         for run in insert.runs(rows):
-            if outage := next((error for error in failed.values() if error.transient), None):
+            if outage := next((error for error in failed.values() if error.transient and not _of_a_row(error)), None):
                 for row in run:  # each one would wait for the same timeout, and might overtake the others
                     one = messages[row.place]
                     answers[row.place] = Unavailable(str(outage), name=one.name, message_id=one.message_id)
@@ -90,4 +90,7 @@ def _of_a_row(error: BrokerError) -> bool:
     if not isinstance(error, BrokerRefused) or not isinstance(cause, asyncpg.PostgresError):
         return is_data_error(cause)
     by_policy = getattr(cause, "server_source_function", None) == "ExecWithCheckOptions"
-    return by_policy or not (cause.sqlstate or "").startswith(("42", "28", "3D", "3F"))
+    state, by_trigger = cause.sqlstate or "", bool(getattr(cause, "context", None))
+    if by_trigger and not state.startswith(("42", "28", "3D", "3F")):
+        return True
+    return by_policy or state.startswith(("21", "22", "23", "27", "44", "54"))

@@ -17,14 +17,23 @@ from streamfw.brokerkit.leases.table import BACK, DEAD, DONE, Ending, Failure, l
 from streamfw.errors import BrokerError, BrokerRefused
 from streamfw.outcome import ACK
 from streamfw.tables.letters import ROW, ROW_OF
-from streamfw.tables.rows import FencedRows, Obstructed, Spared, TableRow, attempts_after, recoveries
+from streamfw.tables.rows import (
+    PENDING,
+    FencedRows,
+    Obstructed,
+    Spared,
+    StillPending,
+    TableRow,
+    attempts_after,
+    recoveries,
+)
 from streamfw_postgres.errors import MIGRATE, is_locked
 from streamfw_postgres.schema import headers
 from streamfw_postgres.schema.headers import ASKING
 from streamfw_postgres.sessions.dedicated import Cut, DedicatedConnection
 
 from .claims import ClaimSql
-from .endings import PENDING, EndSql, reason_of
+from .endings import EndSql, reason_of
 from .obstacles import Obstacles, is_of_a_row
 from .sql import HELD, TableSql
 
@@ -43,10 +52,6 @@ class OwnRow(TableRow, gc=False, kw_only=True):
     written: bool = False
 
     decode_headers = staticmethod(headers.decode)
-
-
-class _StillPending(BrokerRefused):
-    """A trigger has kept a row from ending."""
 
 
 class OwnRows(FencedRows):
@@ -71,7 +76,7 @@ class OwnRows(FencedRows):
         self.role, self._reading, self._renewing = roles
         self.claims = ClaimSql(sql, columns, subscription.retries_hold_key)
         self._clock_ahead = -math.inf  # the server's clock minus the monotonic one, or a little less
-        copies = dead_letter is not None and table.dead is None and table.on_dead is None
+        copies = dead_letter is not None and table.copies
         self.ends = EndSql(sql, (schema, dead_letter) if copies and dead_letter else None)
         self._obstacles = Obstacles(self._reading, sql, self.claims, self.ends)
         self._ensure_queue = ensure_queue
@@ -230,7 +235,7 @@ class OwnRows(FencedRows):
 
     async def _refuse_stuck(self, rows: Sequence[TableRow]) -> None:
         if self.sql.shape.has_triggers and await self._ids(self.role, self.ends.stuck, rows):
-            raise _StillPending(PENDING)
+            raise StillPending(PENDING)
 
     async def _write(self, endings: Sequence[Ending[TableRow]], timeout: float | None) -> Collection[RowId]:
         unchanged = {one.row.id for one in endings if one.kind == BACK and not one.row.fences}

@@ -13,11 +13,11 @@ from typing import Final
 
 from streamfw.brokerkit.leases.rows import RowId
 from streamfw.tables import QueueTable
+from streamfw.tables.filling import Time, Value, blank, fresh_values
 from streamfw_postgres.schema.identifiers import quoted
 from streamfw_postgres.store.scripts import literal
 
 from .catalog import Column, Shape
-from .checks import INTEGERS
 
 __all__ = ["HELD", "NOW", "TableSql", "all_of", "statement_of"]
 
@@ -25,7 +25,6 @@ NOW: Final = "statement_timestamp()"
 HELD: Final = -1
 """The fence of a row whose lock the statement's own session has. Without any fence, it must not have ended."""
 _SAME_TEXT: Final = {"citext": "lower({}::text)", "numeric": "trim_scale({})::text"}
-_LARGEST: Final = {"int2": 2**15 - 1, "int4": 2**31 - 1, "int8": 2**31 - 1}
 
 
 def all_of(*conditions: str | None) -> str:
@@ -42,7 +41,8 @@ class TableSql:
     """Expressions and conditions.
 
     - `name`: the table with its schema. `alias`: the name that qualifies its columns.
-    - `unended`: neither done nor dead. `pending`: also in this queue and its filter. `ready`: also free and due.
+    - `unended`: neither done nor dead. `waiting`: also with the pending status. `pending`: also in this queue and its
+      filter. `ready`: also free and due.
     - `id`: the value that becomes a `RowId`. `id_types`: the types of the arrays that carry ids.
     """
 
@@ -51,16 +51,19 @@ class TableSql:
         self.alias = quoted(shape.name)
         self.name = f"{quoted(shape.schema)}.{self.alias}"
         self._ids = [shape.columns[name] for name in table.ids]
-        self._integer = len(self._ids) == 1 and self._ids[0].base in INTEGERS
+        self._integer = len(self._ids) == 1 and self._ids[0].kind == "integer"
         self.id_types = ["bigint" if self._integer else "text"] * len(self._ids)
         self.id_names = [f"streamfw_{place}" for place in range(len(self._ids))]
         self.ids = [f"{self.alias}.{quoted(name)}" for name in table.ids]
         texts = [f"{column}::{kind}" for column, kind in zip(self.ids, self.id_types, strict=True)]
         self.id = texts[0] if len(texts) == 1 else f"array[{', '.join(texts)}]"
         self._texts = ", ".join(texts)
-        self.unended = all_of(self._unset("done"), self._unset("dead"))
+        unmarked = self._unset("done"), self._unset("dead")
+        ends = [f"({self.has_status(one)}) is not true" for one in ("done", "dead") if one in table.statuses]
+        self.unended = all_of(*unmarked, *ends)
+        self.waiting = all_of(*unmarked, table.status and self.has_status("pending"))
         queue = table.queue and f"{self['queue']} = {literal(table.name)}"
-        self.pending = all_of(self.unended, queue, table.where and f"({statement_of(table.where)})")
+        self.pending = all_of(self.waiting, queue, table.where and f"({statement_of(table.where)})")
         self.free = table.leased_until and self._before("leased_until", "<")
         self.ready = all_of(self.pending, self.free, table.due and self._before("due", "<="))
 
@@ -75,13 +78,72 @@ class TableSql:
     def _unset(self, role: str) -> str | None:
         if role not in self.table.roles:
             return None
-        if (column := self.column(role)).base != "bool":
+        if not (column := self.column(role)).is_flag:
             return f"{self[role]} is null"
+        if column.kind == "integer":
+            return f"coalesce({self[role]}, 0) = 0" if column.nullable else f"{self[role]} = 0"
         return f"{self[role]} is not true" if column.nullable else f"not {self[role]}"
 
+    def has_status(self, state: str) -> str:
+        """Return the condition for one of `QueueTable.statuses`."""
+        return f"{self['status']} = {literal(self.table.statuses[state])}"
+
+    @property
+    def dead(self) -> str:
+        """The condition for rows that are marked as dead."""
+        return f"not ({self._unset('dead')})" if self.table.dead else self.has_status("dead")
+
+    # -- times, which a column holds as timestamps or as whole seconds
+
+    def _in_seconds(self, role: str) -> bool:
+        return self.column(role).kind == "integer"
+
+    def stored(self, role: str, time: str = NOW, rounding: str = "floor") -> str:
+        """Return a timestamp as a value of a role."""
+        return f"{rounding}(extract(epoch from {time}))::bigint" if self._in_seconds(role) else time
+
+    def later(self, role: str, seconds: str) -> str:
+        """Return the value of a role for a time in so many seconds. A coarse column must not round it down."""
+        digits = self.column(role).modifier
+        slack = f" + {0.5 * 10.0**-digits:f}" if 0 <= digits < 6 else ""
+        return self.stored(role, f"{NOW} + ({seconds}{slack}) * interval '1 s'", "ceil")
+
+    def time(self, role: str) -> str:
+        """Return the column of a role as a timestamp. One in milliseconds would be out of range."""
+        return f"to_timestamp(least({self[role]}, 9e12) + 0 * {self[role]})" if self._in_seconds(role) else self[role]
+
+    def is_later(self, role: str) -> str:
+        """Return the condition that the time of a role has not come."""
+        return f"{self[role]} > {self.stored(role)}"
+
     def _before(self, role: str, operator: str) -> str:
-        over = f"{self[role]} {operator} {NOW}"
+        over = f"{self[role]} {operator} {self.stored(role)}"
         return f"({self[role]} is null or {over})" if self.column(role).nullable else over
+
+    # -- values
+
+    def value(self, role: str, value: Value) -> str:
+        """Return a value of `streamfw.tables.filling` as SQL."""
+        column = self.column(role)
+        if isinstance(value, Time):
+            text = self.stored(role, NOW if value is Time.NOW else f"'epoch'::{self._timestamp(role)}")
+        elif role == "token" and value == 0:
+            text = self._token("0")
+        else:
+            text = "false" if column.kind == "boolean" else literal(value)
+        return f"({text})::{column.type}"
+
+    def _timestamp(self, role: str) -> str:
+        return "timestamptz" if self._in_seconds(role) else self.column(role).base
+
+    def blank(self, role: str) -> str:
+        """Return the value of a role in a row that was never claimed."""
+        return self.value(role, blank(self.table, role, self.column(role)))
+
+    def fresh(self) -> dict[str, str]:
+        """Return the values by quoted column that make a row new again."""
+        values = fresh_values(self.table, self.shape)
+        return {quoted(self.table.roles[role]): self.value(role, value) for role, value in values.items()}
 
     def order(self, *first: str) -> str:
         """Return the columns of an ``order by``: those of these roles, and then those that make it total."""
@@ -95,11 +157,13 @@ class TableSql:
 
     def ended(self, role: str) -> str:
         """Return the value that sets `done` or `dead`."""
-        return "true" if self.column(role).base == "bool" else NOW
+        if not (column := self.column(role)).is_flag:
+            return self.stored(role)
+        return "true" if column.kind == "boolean" else "1"
 
     def attempts(self, value: str) -> str:
         """Return a number of attempts that fits into its column."""
-        return f"least({value}, {_LARGEST[self.column('attempts').base] - 1})"
+        return f"least({value}, {min(self.column('attempts').largest, 2**31 - 1) - 1})"
 
     # -- ids
 
@@ -138,10 +202,8 @@ class TableSql:
     # -- leases
 
     def lease(self, token: str, seconds: str) -> str:
-        """Return the assignments that lease a row. A coarse column must not round the time down."""
-        digits = self.column("leased_until").modifier
-        slack = f" + {10.0**-digits:f}" if 0 <= digits < 6 else ""
-        until = f"{quoted(self.table.roles['leased_until'])} = {NOW} + ({seconds}{slack}) * interval '1 s'"
+        """Return the assignments that lease a row."""
+        until = f"{quoted(self.table.roles['leased_until'])} = {self.later('leased_until', seconds)}"
         return until + (f", {quoted(self.table.token)} = {self._token(token)}" if self.table.token else "")
 
     def _token(self, number: str) -> str:
@@ -156,7 +218,13 @@ class TableSql:
 
     def time_of(self, microseconds: str) -> str:
         """Return a fence as a value of ``leased_until``."""
-        return f"('epoch'::{self.column('leased_until').base} + {microseconds} * interval '1 microsecond')"
+        time = f"('epoch'::{self._timestamp('leased_until')} + {microseconds} * interval '1 microsecond')"
+        return self.stored("leased_until", time)
+
+    @property
+    def fence(self) -> str:
+        """``leased_until`` in microseconds."""
+        return f"(extract(epoch from {self.time('leased_until')}) * 1000000)::bigint"
 
     def is_ours(self) -> str:
         """Return the condition that joins the table with the rows in `given` that this process still holds."""

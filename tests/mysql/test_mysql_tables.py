@@ -1,17 +1,17 @@
-"""A service's own tables on MySQL."""
+"""What only MySQL has in a service's own tables. The rest is in ``tests/own_tables``."""
 
 import asyncio
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 
 import msgspec
 import pytest
 
-from streamfw import App, Backoff, Batch, DeadLetter, Message, subscriber
+from streamfw import App, Backoff, DeadLetter, Message, subscriber
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.errors import BrokerRefused, Rejected
-from streamfw_mysql import MySqlBroker, QueueTable, Transaction
+from streamfw_mysql import MySqlBroker, QueueTable
 from tests.helpers import eventually
 
 FORMS = pytest.mark.parametrize("form", ["lease", "rowlock"])
@@ -81,71 +81,6 @@ async def test_the_row_is_the_message(mysql, url):
     assert msgspec.json.decode(letter.body)["note"] == "undecodable"
 
 
-@FORMS
-async def test_the_sql_of_the_service(mysql, url, form):
-    mysql.sql(
-        "create table t (n int primary key, until datetime(6), state varchar(9) default 'new')",
-        "insert into t (n) values (1), (2)",
-    )
-    table = QueueTable(
-        "t",
-        id="n",
-        form=form,
-        leased_until="until",
-        where="state = 'new'",
-        query="select n * 10 as id from claimed",
-        on_done="update t set state = 'done?' where n = :id -- a comment",
-        on_dead="update t set state = :error where n = :id",
-    )
-
-    @subscriber(table)
-    async def handle(job: Job):
-        if job.id == 20:
-            raise DeadLetter("it's \\")
-
-    async with App(handle, broker=url).running():
-        await eventually(lambda: mysql.sql("select state from t order by n") == [("done?",), ("it's \\",)])
-
-
-@FORMS
-@pytest.mark.parametrize("batch", [None, Batch(7, wait=0.01)])
-async def test_two_apps_have_each_effect_once(mysql, url, form, batch):
-    mysql.sql(
-        "create table t (id int primary key, until datetime(6))",
-        "create table effect (id int)",
-        f"insert into t (id) values {', '.join(f'({n})' for n in range(60))}",
-    )
-
-    def app():
-        async def many(jobs: list[Job], db: Transaction):
-            await db.cursor().executemany("insert into effect values (%s)", [(job.id,) for job in jobs])
-
-        async def one(job: Job, db: Transaction):
-            await many([job], db)
-
-        table = QueueTable("t", id="id", leased_until="until" if form == "lease" else None)
-        return App(subscriber(table, workers=3, transactional=True, batch=batch)(many if batch else one), broker=url)
-
-    async with app().running(), app().running():
-        await eventually(lambda: not mysql.sql("select 1 from t"))
-    assert mysql.sql("select id from effect order by id") == [(n,) for n in range(60)]
-
-
-@FORMS
-async def test_a_row_that_the_application_has_locked_delays_no_other(mysql, url, form):
-    mysql.sql("create table t (id int primary key, until datetime(6))", "insert into t (id) values (1), (2), (3), (4)")
-
-    @subscriber(QueueTable("t", id="id", form=form, leased_until="until"))
-    async def handle(job: Job): ...
-
-    with mysql.connect(autocommit=False) as other:
-        other.cursor().execute("select * from t where id = 1 for update")
-        async with App(handle, broker=url).running():
-            await eventually(lambda: mysql.sql("select id from t") == [(1,)])
-            other.commit()
-            await eventually(lambda: not mysql.sql("select id from t"))
-
-
 async def test_keys_that_differ_in_case_do_not_wait_for_each_other(mysql, url):
     mysql.sql(
         "create table t (id int primary key, k varchar(9), until datetime(6))",
@@ -166,26 +101,14 @@ async def test_keys_that_differ_in_case_do_not_wait_for_each_other(mysql, url):
 async def test_the_start_names_what_is_wrong(mysql, url):
     mysql.sql(
         "create table plain (id int primary key) engine=MyISAM",
-        "create view seen as select * from plain",
-        """create table t (id int primary key, n int not null, maybe int, at datetime not null default now(),
-        touched timestamp null on update now())""",
-        "create table parent (id int primary key)",
-        "create table child (id int, foreign key (id) references parent (id))",
+        """create table t (id int primary key, ratio float not null unique, maybe int,
+        at datetime not null default now(), touched timestamp null on update now())""",
     )
     wrong = {
-        "there is no table 'missing'": QueueTable("missing", id="id"),
         "MyISAM has no row locks": QueueTable("plain", id="id"),
-        "it is a view": QueueTable("seen", id="id"),
-        "did you mean 'maybe'": QueueTable("t", id="id", attempts="mabye"),
-        "no unique index": QueueTable("t", id="n"),
         "may be null": QueueTable("t", id="maybe"),
-        "has the type int": QueueTable("t", id="id", leased_until="maybe"),
-        "drop its `not null`": QueueTable("t", id="id", leased_until="at"),
+        "cannot be found again": QueueTable("t", id="ratio"),
         "drop its `on update`": QueueTable("t", id="id", leased_until="touched"),
-        "foreign key of 'child'": QueueTable("parent", id="id"),
-        "where= is refused.*nothing": QueueTable("t", id="id", where="nothing = 1"),
-        "query= is refused.*nothing": QueueTable("t", id="id", query="select nothing from claimed"),
-        "on_retry= is refused.*nothing": QueueTable("t", id="id", on_retry="update t set nothing = 1 where id = :id"),
     }
     if mysql.sql("select now() <> utc_timestamp()") == [(1,)]:
         wrong["its default is local time"] = QueueTable("t", id="id", due="at")
@@ -233,28 +156,6 @@ async def test_published_messages_become_rows(mysql, url):
     assert sorted(seen, key=str) == [Mail("caller"), Mail("handler")]
 
 
-@pytest.mark.parametrize("dead", ["dead", None])
-async def test_dead_rows_are_counted_and_put_back(mysql, url, dead):
-    mysql.sql(
-        "create table t (id int primary key, twice int as (2 * id), at timestamp(6) null, doc json, dead datetime)",
-        """insert into t (id, at, doc) values (1, now(6), '{"a": 1}')""",
-    )
-    before, app = mysql.sql("select * from t"), App(broker=url)
-
-    @app.subscriber(QueueTable("t", id="id", dead=dead))
-    async def handle(job: Job):
-        raise DeadLetter("no")
-
-    async with app.running():
-        letters = await app.connection().dead_letters("t.dead")
-        await eventually(letters.list)
-        await app.pause(handle)
-        await eventually(lambda: not mysql.sql("select 1 from t where dead is null"))
-        assert {one.name: one.waiting for one in await app.connection().queues()} == {"t": 0, "t.dead": 1}
-        assert await letters.requeue() == 1
-        assert mysql.sql("select * from t") == before
-
-
 @pytest.mark.parametrize("own", [True, False])
 async def test_a_claim_of_nearly_all_rows_does_not_wait_for_the_others(mysql, url, own):
     app = App(broker=f"{url}&form=rowlock")
@@ -290,3 +191,21 @@ async def test_a_dead_letter_beyond_the_packet_size_holds_up_no_other_row(mysql,
     async with app.running():
         await eventually(lambda: mysql.sql("select id from t") == [(1,)])
     assert mysql.sql("select message_id from streamfw_message") == [("t:2",)]
+
+
+async def test_a_time_is_a_duration_too_and_comes_back_from_a_copied_letter(mysql, url):
+    class Row(msgspec.Struct):
+        span: timedelta
+
+    mysql.sql("create table t (id serial primary key, span time(6))")
+    span, seen = -timedelta(hours=30, microseconds=5), []
+
+    @subscriber(QueueTable("t", id="id"))
+    async def handle(row: Row):
+        seen.append(row.span)
+        return DeadLetter("once") if len(seen) == 1 else None
+
+    async with App(handle, broker=url).running() as app:
+        await app.publish("t", Row(span))
+        await eventually((await app.connection().dead_letters("t.dead")).requeue)
+        await eventually(lambda: seen == [span, span])

@@ -1,8 +1,7 @@
-"""Status, dead letters and SQL for a service's own tables."""
+"""`ddl`, and the types of Postgres in dead letters."""
 
 import asyncio
 import datetime as dt
-import json
 import logging
 import uuid
 
@@ -10,77 +9,19 @@ import msgspec
 import pytest
 
 from streamfw import App, DeadLetter, subscriber
-from streamfw.broker import Subscription
-from streamfw.errors import NotPutBack, Unsupported
 from streamfw_postgres import QueueTable
 from streamfw_postgres.own.ddl import ddl_of, usual_table
 from tests.brokers.cli_kit import commands_on
 from tests.helpers import eventually
 
-from .kit import Job, broker_of, every_form, fill, finished, jobs, running
-
-SERVICE = """
-from streamfw import App, subscriber
-from tests.postgres.own.kit import Job, jobs
-
-@subscriber(jobs("lease"), dead_letter="failed")
-async def handle(job: Job) -> None: ...
-
-app = App(handle, name="shop")
-"""
-ROUTES = """[brokers.default.routes]
-"mail.*" = { table = "job", id = "id", queue = "customer", dead = "dead_at", done = "done_at" }
-"""
+from .kit import broker_of, every_form, running
 
 
 @pytest.fixture
 def run(database, migrated, tmp_path, monkeypatch):
     """Runs a command in a thread, because it has an event loop of its own."""
-    (tmp_path / "own_service.py").write_text(SERVICE)
     command = commands_on(database.dsn, tmp_path, monkeypatch, columns=200, secret=database.password)
     return lambda *words: asyncio.to_thread(command, *words)
-
-
-async def test_commands_with_an_app(db, run):
-    app = "--app", "own_service:app"
-    await fill(db, 7)
-    await db.execute(
-        "update job set run_at = now() + '1 h' where n = 1; update job set locked_until = now() + '1 h' where n = 2;"
-        "update job set done_at = now() where n = 3; update job set dead_at = now(), why = 'no', tries = 3 where n > 5"
-    )
-    status = json.loads((await run("status", *app, "--json"))[1])
-    assert [[one[key] for key in ("name", "group", "waiting", "delayed", "in_work")] for one in status] == [
-        ["job", "shop", 2, 1, 1],
-        ["failed", "", 2, 0, 0],
-    ]
-    waiting = json.loads((await run("peek", "job", *app, "--json"))[1])
-    assert [(one["id"], json.loads(one["body"])["n"]) for one in waiting] == [("job:4", 4), ("job:5", 5), ("job:1", 1)]
-    (letter,) = json.loads((await run("dlq", "show", "failed", "--id", "job:7", *app, "--json"))[1])
-    assert [letter[key] for key in ("error", "origin", "group", "attempt")] == ["no", "job", "shop", "3"]
-    assert "1 put back" in (await run("dlq", "requeue", "failed", "--id", "job:7", *app))[1]
-    assert "1 discarded" in (await run("dlq", "purge", "failed", "--all", "--yes", *app))[1]
-    assert list(map(tuple, await db.fetch("select n, tries, dead_at, why from job where n > 5"))) == [
-        (7, 0, None, None)
-    ]
-    for words in (("postgres", "pause", "job"), ("forget", "job", "--yes")):
-        code, _, error = await run(*words, *app)
-        assert (code, "own table 'job'" in error) == (1, True)
-    shown = (await run("check", "own_service:app"))[1]
-    assert all(text in shown for text in ("table job", "lease: a claim", "marked in dead_at"))
-    assert '"n" bigint' in (await run("postgres", "ddl", *app))[1]
-
-
-async def test_commands_with_configured_routes(db, run, tmp_path):
-    (tmp_path / "streamfw.toml").write_text(ROUTES)
-    await fill(db, 4, "(array['mail.eu', 'mail.eu', 'mail.us', 'other'])[n]")
-    await db.execute("update job set dead_at = now() where n > 1")
-    status = json.loads((await run("status", "--json"))[1])
-    assert {one["name"]: one["waiting"] for one in status} == {
-        "mail.eu": 1, "mail.eu.dead": 1, "mail.us": 0, "mail.us.dead": 1,
-    }  # fmt: skip
-    assert "job:1" in (await run("peek", "mail.eu"))[1]
-    assert "1 put back" in (await run("dlq", "requeue", "mail.us.dead", "--all"))[1]
-    assert await db.fetchval("select array_agg(n order by n) from job where dead_at is null") == [1, 3]
 
 
 async def failed_once(database, db, table, count):
@@ -93,7 +34,7 @@ async def failed_once(database, db, table, count):
 
 
 @pytest.mark.parametrize("done", [None, "done"])
-async def test_a_copied_letter_goes_back_to_its_table_as_it_was(database, db, done):
+async def test_the_types_of_postgres_come_back_from_a_copied_letter(database, db, done):
     await db.execute(
         """create table t (id bigint generated always as identity primary key, raw bytea, price numeric, doc jsonb not
         null, tags text[], span interval, twice numeric generated always as (2 * price) stored, tries int not null
@@ -107,51 +48,10 @@ async def test_a_copied_letter_goes_back_to_its_table_as_it_was(database, db, do
     )
     before = await db.fetchval(rows)
     await failed_once(database, db, table, 2)
-    async with broker_of(database).connect() as connection:
-        await (await connection.open(Subscription("t", "shop"))).close()  # from before the service had its table
-        with pytest.raises(NotPutBack, match=r"0 of 2.*not known here: give --app"):
-            await (await connection.dead_letters("t.dead")).requeue()
     async with broker_of(database, routes={"t": table}).connect() as connection:
         assert await (await connection.dead_letters("t.dead")).requeue() == 2
     assert await db.fetchval(rows) == before
     assert await db.fetchval("select count(*) from streamfw.message") == 0
-
-
-async def test_a_letter_stays_if_its_row_is_refused(database, db):
-    await db.execute("create table t (id int primary key, n int); insert into t values (1, 1), (2, null), (3, null)")
-    table = QueueTable("t", id="id")
-    await failed_once(database, db, table, 3)
-    await db.execute("alter table t drop n; insert into t values (2)")
-    async with broker_of(database, routes={"t": table}).connect() as connection:
-        letters = await connection.dead_letters("t.dead")
-        with pytest.raises(NotPutBack, match=r"1 of 3.*no column 'n'.*duplicate key"):
-            await letters.requeue()
-        assert [one.message_id for one in await letters.list()] == ["t:1", "t:2"]
-
-
-async def test_what_the_services_own_statement_has_done_is_not_undone(database, db):
-    await fill(db, 1)
-    await db.execute("update job set dead_at = now(), n = -1")
-    own = {"where": "n > 0", "on_dead": "update job set n = -n where id = :id"}
-    routes = {"a": jobs("lease", dead=None, **own), "b": jobs("lease", **own)}
-    async with broker_of(database, routes=routes).connect() as connection:
-        with pytest.raises(Unsupported, match="only the statement on_dead="):
-            await (await connection.dead_letters("a.dead")).list()
-        with pytest.raises(NotPutBack, match="would still not be claimed"):
-            await (await connection.dead_letters("b.dead")).requeue()
-    assert await db.fetchval("select dead_at is not null from job")
-
-
-async def test_rows_behind_a_delayed_row_of_their_key_count_as_delayed(database, db):
-    await fill(db, 3, "n / 3")
-    await db.execute("update job set run_at = now() + '1 h' where n = 1")
-
-    @subscriber(jobs("lease"), ordered_by="key")
-    async def handle(job: Job) -> None: ...
-
-    async with running(database, handle) as app:
-        await finished(db, 1)
-        assert [(one.waiting, one.delayed) for one in await app.connection().queues() if one.name == "job"] == [(0, 2)]
 
 
 @every_form
@@ -187,6 +87,7 @@ class Mail(msgspec.Struct):
     [
         ({}, None),
         ({"queue": "q$wake$", "priority": "p", "due": "due", "done": "d", "dead": "x"}, None),
+        ({"status": "state", "status_pending": "it's new", "status_done": "sent"}, None),
         ({"key": "to", "order": "seq", "queue": "q", "leased_until": "until", "token": "t", "done": "d"}, "key"),
     ],
 )

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from streamfw import Batch, Message, subscriber
+from streamfw import Message, subscriber
 from streamfw.errors import BrokerRefused
-from streamfw_postgres import QueueTable, Transaction
+from streamfw_postgres import QueueTable
 from streamfw_postgres.own.catalog import read_shape
 from streamfw_postgres.own.endings import EndSql
 from streamfw_postgres.own.sql import TableSql
@@ -64,23 +64,6 @@ async def test_a_key_that_cannot_be_compared_is_refused(database, db, kind, word
         async with running(database, handle):
             pass
     assert not asyncio.current_task().cancelling(), "a later timeout in this task could raise CancelledError"
-
-
-@pytest.mark.parametrize("order", [None, "key"])
-async def test_the_batch_of_a_deleted_row_does_not_wait_for_its_lease(database, db, order):
-    await fill(db, 6, "'k'")
-    deleted = asyncio.Event()
-
-    @subscriber(jobs("lease", lease=3600), transactional=True, batch=Batch(3), ordered_by=order, prefetch=6)
-    async def handle(some: list[Job], connection: Transaction) -> None:
-        await deleted.wait()
-
-    async with running(database, handle):
-        await eventually(lambda: db.fetchval("select count(locked_until) = 6 from job"))
-        await db.execute("delete from job where n = 5")
-        deleted.set()
-        await finished(db, 5)
-    assert await db.fetchval("select max(tries) from job") == 1
 
 
 @every_form

@@ -1,4 +1,4 @@
-"""`TestApp` with a service's own tables: the same tests in memory and on Postgres."""
+"""`TestApp` with a service's own tables: the same tests in memory and on each database."""
 
 import uuid
 from typing import Annotated
@@ -6,22 +6,16 @@ from typing import Annotated
 import msgspec
 import pytest
 
-from streamfw import App, DeadLetter, Message, Publisher, Retry, subscriber
+from streamfw import App, DeadLetter, Message, Publisher, QueueTable, Retry, subscriber
 from streamfw.codec import MsgpackCodec
 from streamfw.errors import Rejected, Unsupported
 from streamfw.testing import TestApp
-from streamfw_postgres import QueueTable
 
-from .kit import Job, broker_of, every_form, fill, jobs
-
-
-class NewJob(msgspec.Struct):
-    n: int
+from .kit import Job, NewJob, jobs
 
 
-@every_form
 @pytest.mark.parametrize("live", [False, True])
-async def test_rows_are_messages_with_any_codec(database, db, form, live):
+async def test_rows_are_messages_with_any_codec(db, form, live):
     table, seen = jobs(form), []
 
     @subscriber("orders")
@@ -34,7 +28,7 @@ async def test_rows_are_messages_with_any_codec(database, db, form, live):
         if job.n == 3:
             raise DeadLetter("three")
 
-    app = App(take, handle, broker=broker_of(database, routes={"mail.*": table}), codec=MsgpackCodec())
+    app = App(take, handle, broker=db.broker(routes={"mail.*": table}), codec=MsgpackCodec())
     async with TestApp(app, live=live, timeout=60) as tb:
         await tb.publish("orders", 1)
         await tb.settle()
@@ -47,29 +41,34 @@ async def test_rows_are_messages_with_any_codec(database, db, form, live):
             await tb.publish("job", NewJob(5), priority=1)
         with pytest.raises(Rejected, match="an object"):
             await tb.publish("job", 5)
-        with pytest.raises(Unsupported, match="rows of table 'job'"):
+        with pytest.raises(Unsupported):
             await app.cancel("job", message_id="job:4")
     tb.assert_published("job", NewJob(1), times=1)
-    assert [one.value for one in tb.dead_letters(handle, NewJob)] == [NewJob(3)]
-    assert await db.fetchval("select count(*) from job") == 4 * live
+    assert [one.value.n for one in tb.dead_letters(handle, NewJob)] == [3]
+    assert await db.count("job") == 4 * live
 
 
-@pytest.mark.parametrize(
-    ("form", "ordered_by"), [("lease", None), ("lease", "key"), ("rowlock", None), ("advisory", "key")]
-)
-async def test_settle_waits_for_rows_of_other_programs_but_not_for_retries(database, db, form, ordered_by):
+async def test_settle_waits_for_rows_of_other_programs_but_not_for_retries(db, form):
+    ordered_by = None if form == "rowlock" else "key"
+
     @subscriber(jobs(form, due=None), ordered_by=ordered_by)
     async def handle(job: Job) -> Retry | None:
         return Retry(3600) if job.n == 1 else None
 
-    app = App(handle, broker=broker_of(database))
-    async with TestApp(app, live=True, timeout=60) as tb:
-        await fill(db, 20, "n % 2")
-        async with db.transaction():
-            await app.publish("job", NewJob(21), using=db)
+    async with TestApp(App(handle, broker=db.broker()), live=True, timeout=60) as tb:
+        await db.fill(20, lambda n: n % 2)
         await tb.settle()
-        assert await db.fetchval("select count(done_at) from job") == (11 if ordered_by else 20)
-        tb.assert_published("job", NewJob(21), times=1)
+        assert await db.count("job where done_at is not null") == (10 if ordered_by else 19)
+
+
+async def test_memory_fills_the_status():
+    @subscriber(QueueTable("t", id="id", status="state", status_pending="new"))
+    async def handle(row: msgspec.defstruct("Row", [("state", str)])) -> None: ...
+
+    async with TestApp(App(handle, broker="postgres://127.0.0.1:1/none")) as tb:
+        await tb.publish("t", {})
+        await tb.settle()
+    assert [one.value.state for one in tb.assert_acked(handle)] == ["new"]
 
 
 async def test_memory_uses_configured_routes_and_reports_missing_columns(tmp_path):

@@ -1,0 +1,49 @@
+"""What is wrong with a table is named at the start, and the advice works."""
+
+import re
+
+import pytest
+
+from streamfw.errors import BrokerRefused
+
+from .kit import bare, handler_of, jobs
+
+CHILD = "create table mail (job bigint, foreign key (job) references job (id) {})"
+
+
+async def refusal(db, table, **options):
+    with pytest.raises(BrokerRefused) as raised:
+        async with db.running(handler_of(table, **options)):
+            pass
+    return str(raised.value)
+
+
+async def test_the_start_names_the_mistake(db):
+    await db.sql(
+        "create view seen as select * from job",
+        """create table t (id int not null, k int not null, n int, held $time null, flag bool, small smallint,
+          short varchar(9), primary key (id, k))""",
+        "create table other (id $serial, held $time null)",
+    )
+    pair = {"id": ("id", "k")}
+    wrong = {
+        "there is no (table 'jobs'|such table)": jobs(table="jobs"),
+        "it is a view": jobs(table="seen"),
+        "due='runat': there is no such column; did you mean 'run_at'": jobs(due="runat"),
+        "attempts='short': the column has the type .*, and an integer is needed": bare(**pair, attempts="short"),
+        "due='flag': the column has the type .*, and a timestamp or an integer": bare(**pair, due="flag"),
+        "status_done='sent' is no value": bare(**pair, status="small", status_pending=1, status_done="sent"),
+        "there is no column 'n', which Job needs": bare(table="other"),
+        r"id='id' is not unique.*its key is id=\('id', 'k'\)": bare(),
+        "where= is refused: .*state": jobs(where="state = 1"),
+        "query= is refused: .*absent": jobs(query="select * from claimed join absent using (id)"),
+        "there is no column 'n'": jobs(query="select id from claimed"),
+        "query= returns no column 'customer'": jobs(key=None, payload="customer", query="select id from claimed"),
+        "on_retry= is refused: .*absent": jobs(on_retry="update job set absent = 1 where id = :id"),
+    }
+    if db.name != "sqlite":  # whose columns take any value
+        wrong["due='small'"] = bare(**pair, due="small")
+        wrong["a token has 19 digits"] = bare(**pair, token="short")
+        wrong["is no value of the type"] = bare(**pair, status="short", status_pending="far too long")
+    for words, table in wrong.items():
+        assert re.search(words, await refusal(db, table))
