@@ -105,14 +105,7 @@ async def subscribers_layout(session: Session, subscription: Subscription, decod
             reading,
             log,
             tolerated,
-            skipped=[
-                "_lost_children",
-                "growing_ids",
-                "_written_columns",
-                "unset_marks",
-                "forbidden_deletions",
-                "indexed_keys",
-            ],
+            skipped=["growing_ids", "_written_columns", "unset_marks", "forbidden_deletions", "indexed_keys"],
         ),
     )
     with _tried(table, "where=" if table.where else "its claim"):

@@ -47,3 +47,12 @@ async def test_the_start_names_the_mistake(db):
         wrong["is no value of the type"] = bare(**pair, status="short", status_pending="far too long")
     for words, table in wrong.items():
         assert re.search(words, await refusal(db, table))
+
+
+@pytest.mark.parametrize("action", ["cascade", "set null"])
+async def test_the_children_of_a_dead_row_are_never_lost(db, action):
+    await db.sql(CHILD.format(f"on delete {action}"))
+    assert "would change mail" in await refusal(db, jobs(done=None, dead=None))
+    await db.fill(1)
+    async with db.running(handler_of(jobs(done=None))):
+        await db.has(0, "job")
