@@ -56,3 +56,15 @@ async def test_the_children_of_a_dead_row_are_never_lost(db, action):
     await db.fill(1)
     async with db.running(handler_of(jobs(done=None))):
         await db.has(0, "job")
+
+
+@pytest.mark.parametrize("ids", ["id", ("k", "id")], ids=["alone", "with the key"])
+async def test_an_order_needs_a_column_that_grows(db, ids):
+    await db.sql(
+        "create table t (id $uuid not null primary key, k int not null, n int, held $time null)",
+        "create index t_k on t (k)",
+        "insert into t (id, k, n) values " + ", ".join(f"('{9 - n:032}', 1, {n})" for n in range(4)),
+    )
+    assert "name one with order=" in await refusal(db, bare(id=ids, key="k"), ordered_by="key")
+    async with db.opened(bare(id=ids, key="k", order="n"), ordered_by="key") as source:
+        assert [row.body.count(b'"n":%d' % n) for n, row in enumerate(await source.fetch(9, 10**6))] == [1] * 4
