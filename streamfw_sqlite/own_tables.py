@@ -102,7 +102,7 @@ async def subscribers_layout(session: Session, subscription: Subscription, decod
     _refuse(
         table,
         rules.subscriber_mistakes(
-            reading, log, tolerated, skipped=["_written_columns", "unset_marks", "forbidden_deletions", "indexed_keys"]
+            reading, log, tolerated, skipped=["unset_marks", "forbidden_deletions", "indexed_keys"]
         ),
     )
     with _tried(table, "where=" if table.where else "its claim"):

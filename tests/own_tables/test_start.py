@@ -49,6 +49,11 @@ async def test_the_start_names_the_mistake(db):
         assert re.search(words, await refusal(db, table))
 
 
+async def test_a_generated_column_has_no_role_that_is_written(db):
+    await db.sql("create table t (id $serial, n int, held $time null, twice int generated always as (2 * n) stored)")
+    assert "attempts='twice': the column is generated" in await refusal(db, bare(attempts="twice"))
+
+
 @pytest.mark.parametrize("action", ["cascade", "set null"])
 async def test_the_children_of_a_dead_row_are_never_lost(db, action):
     await db.sql(CHILD.format(f"on delete {action}"))
