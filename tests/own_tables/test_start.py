@@ -54,6 +54,10 @@ async def test_a_generated_column_has_no_role_that_is_written(db):
     assert "attempts='twice': the column is generated" in await refusal(db, bare(attempts="twice"))
 
 
+async def test_a_time_that_is_never_null_cannot_mark_rows(db):
+    assert "done='run_at': a time must be null" in await refusal(db, jobs(due=None, done="run_at"))
+
+
 @pytest.mark.parametrize("action", ["cascade", "set null"])
 async def test_the_children_of_a_dead_row_are_never_lost(db, action):
     await db.sql(CHILD.format(f"on delete {action}"))
