@@ -67,6 +67,15 @@ async def test_the_children_of_a_dead_row_are_never_lost(db, action):
         await db.has(0, "job")
 
 
+async def test_a_foreign_key_that_forbids_deletions_is_named(db, caplog):
+    await db.sql(CHILD.format(""))
+    if db.name == "sqlite":
+        async with db.running(handler_of(jobs(done=None))):
+            assert "a foreign key of mail forbids" in caplog.text
+    else:
+        assert "a foreign key of mail forbids" in await refusal(db, jobs(done=None))
+
+
 @pytest.mark.parametrize("ids", ["id", ("k", "id")], ids=["alone", "with the key"])
 async def test_an_order_needs_a_column_that_grows(db, ids):
     await db.sql(
