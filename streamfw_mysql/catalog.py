@@ -75,7 +75,7 @@ async def subscribers_layout(
     layout = await publishers_layout(session, table, whole=True)
     facts = layout.facts
     reading = rules.Reading(table, facts, subscription, _index(layout, "keys", rules.index_columns(table, True)))
-    mistakes = rules.subscriber_mistakes(reading, log, tolerated=[rules.indexed_keys], skipped=["indexed_keys"])
+    mistakes = rules.subscriber_mistakes(reading, log, tolerated=[rules.indexed_keys])
     _refuse(table, [*_of_columns(layout, database.login.in_utc), *mistakes])
     inside = {*table.ids, *next((one.columns for one in facts.indexes if one.name == "PRIMARY"), ())}
     outside = [column for name, column in layout.columns.items() if name not in inside]

@@ -99,7 +99,7 @@ async def subscribers_layout(session: Session, subscription: Subscription, decod
     if not all(layout.facts.columns[name].type for name in table.ids):  # it may hold integers
         tolerated.append(rules.growing_ids)
     reading = rules.Reading(table, layout.facts, subscription, _index(layout, by_key=True))
-    _refuse(table, rules.subscriber_mistakes(reading, log, tolerated, skipped=["indexed_keys"]))
+    _refuse(table, rules.subscriber_mistakes(reading, log, tolerated))
     with _tried(table, "where=" if table.where else "its claim"):
         sql = (
             f"explain query plan select * from {layout.sql} where {layout.wanted} order by {layout.order_for(ordered)}"

@@ -181,18 +181,15 @@ _RULES: Final[Sequence[Rule]] = (
 )
 
 
-def subscriber_mistakes(
-    reading: Reading, log: Logger, tolerated: Collection[Rule] = (), skipped: Collection[str] = ()
-) -> list[str]:
+def subscriber_mistakes(reading: Reading, log: Logger, tolerated: Collection[Rule] = ()) -> list[str]:
     """Return why a subscriber could miss rows of a table without `column_mistakes`, or could not end them.
 
     `tolerated`: rules whose breach loses nothing in silence on this database. They are logged as warnings.
     """
-    applied = [rule for rule in _RULES if rule.__name__ not in skipped]
-    for rule in [one for one in tolerated if one in applied]:
+    for rule in tolerated:
         for mistake in rule(reading):
             log.warning("table %r: %s", reading.table.table, mistake)
-    return [mistake for rule in applied if rule not in tolerated for mistake in rule(reading)]
+    return [mistake for rule in _RULES if rule not in tolerated for mistake in rule(reading)]
 
 
 def body_columns(table: QueueTable, names: Sequence[str], decoder: object) -> tuple[list[str], list[str]]:

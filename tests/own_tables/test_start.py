@@ -86,3 +86,17 @@ async def test_an_order_needs_a_column_that_grows(db, ids):
     assert "name one with order=" in await refusal(db, bare(id=ids, key="k"), ordered_by="key")
     async with db.opened(bare(id=ids, key="k", order="n"), ordered_by="key") as source:
         assert [row.body.count(b'"n":%d' % n) for n, row in enumerate(await source.fetch(9, 10**6))] == [1] * 4
+
+
+async def test_an_order_asks_for_an_index_on_the_key(db, caplog):
+    await db.sql("create table t (id $serial, k int, n int, held $time null)")
+    table = bare(key="k")
+    if db.name == "postgres":
+        told = await refusal(db, table, ordered_by="key")
+    else:
+        async with db.running(handler_of(table, ordered_by="key")):
+            told = caplog.text
+    await db.sql(re.search("needs an index on the key: (.*)", told)[1])
+    caplog.clear()
+    async with db.running(handler_of(table, ordered_by="key")):
+        assert "index" not in caplog.text
