@@ -10,13 +10,13 @@ from functools import cached_property
 import msgspec
 
 from streamfw.brokerkit.leases.rows import Claim, RowId
-from streamfw.brokerkit.leases.table import BACK, DEAD, DEFER, DONE, RETRY, Ending, letter_headers
-from streamfw.errors import BrokerRefused
+from streamfw.brokerkit.leases.table import BACK, DEAD, DEFER, DONE, RETRY, Ending, Failure, letter_headers
+from streamfw.errors import BrokerError, BrokerRefused
 from streamfw.message import Outgoing
 from streamfw.outcome import ACK, DeadLetter
 from streamfw.tables.letters import ROW, ROW_OF
 from streamfw.tables.placeholders import filled
-from streamfw.tables.rows import TableRow, attempts_after, recoveries
+from streamfw.tables.rows import PENDING, StillPending, TableRow, attempts_after, recoveries
 
 from .database import SECOND, Record, Session, slots
 from .layout import Layout
@@ -222,6 +222,8 @@ class OwnRows(SqlRows):
             sql, values = self._finishing(attempt, now)
             for where, more in self._fenced([row for row in rows if row.attempt == attempt] if counts else rows):
                 count += await session.run(f"{sql} where {where}", values + more)
+        if count < len(rows) and await self._ids(session, list(self._fenced(rows))):  # a trigger has skipped them
+            raise StillPending(PENDING)
         return count
 
     async def _end(self, session: Session, kind: int, endings: Sequence[Ending[TableRow]]) -> None:
@@ -240,6 +242,8 @@ class OwnRows(SqlRows):
         for one in endings:
             if own is not None:
                 await self._run_own(session, own, one)
+        if kind in (DONE, DEAD) and await self._pending(session, endings):
+            raise StillPending(PENDING)
 
     def _changes(self, one: Ending[TableRow], now: int) -> tuple[str, list[object]]:
         roles = self.layout.roles
@@ -267,6 +271,10 @@ class OwnRows(SqlRows):
             return "?"
 
         return filled(self._dialect.verbatim(sql).strip().rstrip(";"), slot), values
+
+    def failure(self, error: BrokerError) -> Failure | None:
+        """See `Table.failure`."""
+        return "refused" if isinstance(error, StillPending) else super().failure(error)
 
     async def _copy(self, session: Session, one: Ending[TableRow]) -> None:
         """Publish a dead letter with the whole row in a header."""

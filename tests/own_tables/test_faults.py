@@ -139,6 +139,29 @@ async def test_a_refused_outcome_fails_health_and_repeats_nothing(db, form):
     await refused_outcome(db, form, skip=False)
 
 
+@without("mysql")  # whose triggers cannot skip a row
+async def test_an_outcome_that_a_trigger_skips_is_refused_too(db, form):
+    await refused_outcome(db, form, skip=True)
+
+
+@pytest.mark.parametrize(("option", "outcome"), [("on_done", ACK), ("on_dead", DeadLetter("no"))], ids=["done", "dead"])
+async def test_a_statement_that_leaves_its_row_pending_is_rolled_back(db, form, option, outcome):
+    await db.fill(1)
+    table = jobs(form, **{option[3:]: None, option: "insert into effect select n from job where id = :id"})
+    async with db.opened(table) as source:
+        await settle(source, (*await fetch(source), outcome))
+        await eventually(lambda: "still pending" in source.health().detail)
+    assert await db.count("effect") == 0
+
+
+async def test_a_transaction_whose_statement_leaves_the_row_pending_commits_nothing(db, form, caplog):
+    await db.fill(1)
+    table = jobs(form, done=None, on_done="insert into effect select n from job where id = :id")
+    async with db.running(handler_of(table, transactional=True)):
+        await eventually(lambda: "still pending" in caplog.text)
+    assert await db.count("effect") == 0
+
+
 @without("sqlite")
 @pytest.mark.parametrize("transactional", [False, True])
 async def test_cut_connections_lose_nothing(db, form, transactional):
