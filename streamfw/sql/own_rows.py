@@ -16,7 +16,7 @@ from streamfw.message import Outgoing
 from streamfw.outcome import ACK, DeadLetter
 from streamfw.tables.letters import ROW, ROW_OF
 from streamfw.tables.placeholders import filled
-from streamfw.tables.rows import PENDING, StillPending, TableRow, attempts_after, recoveries
+from streamfw.tables.rows import PENDING, Obstacle, Obstructed, StillPending, TableRow, attempts_after, recoveries
 
 from .database import SECOND, Record, Session, slots
 from .layout import Layout
@@ -129,6 +129,18 @@ class OwnRows(SqlRows):
     def _selected(self) -> str:  # type: ignore[override]
         return selected(self.layout)
 
+    async def lease(self, session: Session, rows: Sequence[TableRow], claim: Claim) -> None:
+        """See `SqlRows.lease`. Raises `Obstructed` for the rows whose lease the table refuses."""
+        try:
+            return await super().lease(session, rows, claim)
+        except Exception as error:
+            if (why := self.layout.blame(error)) is None or self.layout.table.form != "lease":
+                raise
+        if len(rows) == 1:
+            raise _obstructed(rows[0].id, rows[0].key if self._ordered else None, why)
+        for row in rows:
+            await self.lease(session, [row], claim)
+
     async def _ready(self, session: Session, now: int) -> tuple[str, list[object]]:
         """To check one row for earlier ones, MySQL reads all rows of its key. So there, only keys with a waiting row
         are checked, and none that the claim passes over anyway."""
@@ -166,7 +178,12 @@ class OwnRows(SqlRows):
     async def _join(self, session: Session, row: TableRow) -> None:
         where, values = self.layout.among([row.id])
         claimed, joined = self.layout.joined(where)
-        found = await session.named(f"{claimed} select * from {joined} limit 2", values)
+        try:
+            found = await session.named(f"{claimed} select * from {joined} limit 2", values)
+        except Exception as error:
+            if (why := self.layout.blame(error)) is None:
+                raise
+            raise _obstructed(row.id, row.key if self._ordered else None, why) from error
         if len(found) == 1:
             row.fault = None
             _take_body(self.layout, row, found[0])
@@ -302,6 +319,12 @@ class OwnRows(SqlRows):
         return await self._until_first(
             f"{self.layout.wanted} and {due.compared('>')}", [*self.layout.values, due.stored(claimed)], claimed
         )
+
+
+def _obstructed(row_id: RowId, key: str | None, why: str) -> Obstructed:
+    error = Obstructed(why)
+    error.rows = [Obstacle(row_id, key, why)]
+    return error
 
 
 def _reason(one: Ending[TableRow]) -> str:

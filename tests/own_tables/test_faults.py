@@ -264,6 +264,18 @@ async def passed_over(db, table, ordered_by=None):
     assert left == ([3, 6] if ordered_by else [3])
 
 
+@pytest.mark.parametrize("ordered_by", [None, "key"])
+async def test_a_row_whose_lease_is_refused_is_passed_over(db, ordered_by):
+    await db.refuse_updates("new.n = 3")
+    await passed_over(db, jobs(), ordered_by)
+
+
+async def test_a_row_for_which_the_query_raises_is_passed_over(db, form):
+    smallest = "-9223372036854775805 - n"  # its absolute value is too large if n is 3
+    query = f"select id, abs(case when n = 3 then {smallest} else n end) as n from claimed"
+    await passed_over(db, jobs(form, query=query), None if form == "rowlock" else "key")
+
+
 @without("rowlock")
 async def test_a_row_whose_dead_letter_is_refused_is_passed_over(db, form):
     await db.refuse_updates("new.dead_at is not null")
