@@ -16,6 +16,7 @@ from streamfw.message import Outgoing
 from streamfw.outcome import ACK, DeadLetter
 from streamfw.tables.letters import ROW, ROW_OF
 from streamfw.tables.placeholders import filled
+from streamfw.tables.retries import REFUSED
 from streamfw.tables.rows import PENDING, Obstacle, Obstructed, StillPending, TableRow, attempts_after, recoveries
 
 from .database import SECOND, Record, Session, slots
@@ -28,6 +29,7 @@ __all__ = ["OwnRows", "due_rows", "messages_of", "row_from_json", "selected"]
 
 _ROLES = ("message_id", "key", "attempts", "created", "headers", "priority", "leased_until")
 _MANY = 1000  # waiting rows whose keys a claim does not list
+_LOOK_AGAIN = 5.0  # seconds between two looks for rows without an id
 
 
 def selected(layout: Layout) -> str:
@@ -124,10 +126,23 @@ class OwnRows(SqlRows):
     """See `SqlRows`."""
 
     layout: OwnLayout
+    _looked = -_LOOK_AGAIN
 
     @cached_property
     def _selected(self) -> str:  # type: ignore[override]
         return selected(self.layout)
+
+    async def advance(self, session: Session) -> bool:
+        """See `SqlRows.advance`. Raises `Obstructed` for a row without an id, which no claim sees."""
+        layout = self.layout
+        if layout.nullable_ids and time.monotonic() - self._looked > _LOOK_AGAIN:
+            self._looked = time.monotonic()
+            missing = " or ".join([f"{column} is null" for column in layout.nullable_ids])
+            sql = f"select 1 from {layout.sql} where ({missing}) and {layout.pending} limit 1"
+            if await session.rows(sql, layout.values):
+                self._looked += REFUSED - 2 * _LOOK_AGAIN
+                raise _obstructed(None, None, "its id is null: give it one, or delete it")
+        return False
 
     async def lease(self, session: Session, rows: Sequence[TableRow], claim: Claim) -> None:
         """See `SqlRows.lease`. Raises `Obstructed` for the rows whose lease the table refuses."""

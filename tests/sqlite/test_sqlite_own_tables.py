@@ -14,7 +14,7 @@ from streamfw.outcome import ACK
 from streamfw.sql.own_rows import OwnRows
 from streamfw_sqlite import QueueTable, Transaction
 from streamfw_sqlite.session import _Session
-from tests.helpers import eventually
+from tests.helpers import eventually, pumps_of
 
 LEASED = {"id": "id", "leased_until": "until"}
 
@@ -144,6 +144,24 @@ async def test_the_next_due_time_is_the_one_that_a_claim_sees(file, monkeypatch,
         source = await connection.open(Subscription("job", source=QueueTable("job", **LEASED, due="due")))
         assert [await source._rows.next_due(monotonic()) for _ in range(2)] == [seconds] * 2
     assert caplog.text.count("is never due") == (seconds is None)
+
+
+@pytest.mark.parametrize(
+    "key", ["id text primary key", "id integer unique", "id text, n int default 1, primary key (id, n)"]
+)
+async def test_a_row_without_an_id_fails_health_and_none_is_published(file, caplog, key):
+    file.script(f"create table job (until text, {key}); insert into job (id) values (null), (1)")
+    app = App(broker=file.broker())
+
+    @app.subscriber(QueueTable("job", id=("id", "n") if "," in key else "id", leased_until="until"))
+    async def work(job: Job): ...
+
+    async with app.running():
+        await eventually(lambda: file.column("select id from job") == [None])
+        assert not app.health().ok and "its id is null" in pumps_of(app)[0].health().detail
+        with pytest.raises(Rejected, match="would be null"):
+            await app.publish("job", {})
+    assert "add `not null`" in caplog.text
 
 
 async def test_zero_marks_nothing_and_real_numbers_are_times(file):
