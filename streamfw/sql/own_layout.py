@@ -55,8 +55,9 @@ class OwnLayout(Layout):
 
     def order_for(self, ordered: bool) -> str:
         """Return the order of claims. `ordered`: by key, where a due time must not move a row."""
+        due = [] if ordered or "due" not in self.roles else [self.roles["due"].sorting]
         priority = [self.roles["priority"].sql] if "priority" in self.roles else []
-        return ", ".join([*priority, *self.sequence])
+        return ", ".join([*priority, *due, *self.sequence])
 
     def joined(self, where: str) -> tuple[str, str]:
         """Return the beginning of a statement with the service's query for some rows, and that query as a relation."""

@@ -144,6 +144,21 @@ class OwnRows(SqlRows):
                 raise _obstructed(None, None, "its id is null: give it one, or delete it")
         return False
 
+    async def _first_rows(self, session: Session, where: str, values: Sequence[object], most: int) -> Sequence[Record]:
+        """An index of MySQL has the rows without a due time first. Those of their priority with one go before them."""
+        layout, due = self.layout, self.layout.roles.get("due")
+        if self._ordered or due is None or not due.nullable:
+            return await super()._first_rows(session, where, values, most)
+        priority = layout.sql_of("priority")
+        sql = f"select null, {due.sql} is null, {priority}, {layout.id_list} from {layout.sql} where {where}"
+        order = f"order by {layout.order} limit ?"
+        first = await session.rows(f"{sql} {order}", [*values, most])
+        if len(first) == most and any(one[1] and one[2] == first[-1][2] for one in first):  # the limit cuts them off
+            alike = f"{sql} and {priority} <=> ? and {due.sql} is not null {order}"
+            first = [*first, *await session.rows(alike, [*values, first[-1][2], most])]
+        ranks = {rank: place for place, rank in enumerate(dict.fromkeys([one[2] for one in first]))}
+        return sorted(first, key=lambda one: (ranks[one[2]], one[1]))
+
     async def lease(self, session: Session, rows: Sequence[TableRow], claim: Claim) -> None:
         """See `SqlRows.lease`. Raises `Obstructed` for the rows whose lease the table refuses."""
         try:

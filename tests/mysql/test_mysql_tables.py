@@ -193,6 +193,31 @@ async def test_a_dead_letter_beyond_the_packet_size_holds_up_no_other_row(mysql,
     assert mysql.sql("select message_id from streamfw_message") == [("t:2",)]
 
 
+@pytest.mark.parametrize("due", ["not null", "null"])
+async def test_a_claim_reads_the_index_in_the_order_of_priority_and_due_time(mysql, url, due):
+    rows = ", ".join(f"({n % 3}, '2020-01-01' + interval {n * 7919 % 3000} second)" for n in range(3000))
+    mysql.sql(
+        f"create table t (id serial primary key, priority int not null, run_at datetime {due}, until datetime(6), "
+        "index (priority, run_at))",
+        f"insert into t (priority, run_at) values {rows}",
+        "update t set run_at = null where id % 100 = 0" if due == "null" else "do 0",
+        "analyze table t",
+    )
+    table = QueueTable("t", id="id", priority="priority", due="run_at", leased_until="until")
+    async with MySqlBroker(url).connect() as connection:
+        rows = (await connection.open(Subscription("t", source=table))).rows
+
+        async def work(session):
+            async def reads():
+                return sum(int(one[1]) for one in await session.rows("show session status like 'Handler_read%'"))
+
+            before = await reads()
+            return len(await rows.select(session, 5, 1000, Claim(1, 0.0), {})), await reads() - before
+
+        claimed, read = await connection.database.write(work)
+    assert claimed == 5 and read < 100
+
+
 async def test_a_time_is_a_duration_too_and_comes_back_from_a_copied_letter(mysql, url):
     class Row(msgspec.Struct):
         span: timedelta

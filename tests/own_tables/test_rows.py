@@ -123,6 +123,23 @@ async def test_due_time_priority_filter_and_queue_name(db, form):
     assert seen == [(2, None, 1577836800, "two"), (1, "x", 1577836800, "one"), (5, None, 1577836800, "t:5")]
 
 
+@pytest.mark.parametrize("index", ["", "create index next on t (place, at)"], ids=["sorted", "indexed"])
+async def test_rows_are_claimed_by_priority_due_time_order_and_id_and_a_null_time_comes_last(db, index):
+    early, late = db.at(-20), db.at(-10)
+    rows = [(0, late, 9), (0, "null", 0), (1, early, 9), (1, late, 1), (1, late, 2), (1, "null", 0), (2, early, 0)]
+    values = [f"({9 - n}, {place}, {at}, {seq})" for n, (place, at, seq) in enumerate(rows)]
+    await db.sql(
+        "create table t (id int not null primary key, place int not null, at $time null, seq int, held $time null)",
+        index,
+        f"insert into t (id, place, at, seq) values {', '.join(values)}, (10, 2, {early}, 0)",
+    )
+    ids = []
+    async with db.opened(bare(priority="place", due="at", order="seq")) as source:
+        while len(ids) < 8:
+            ids += [row.id for row in await fetch(source, 3)]
+    assert ids == [9, 8, 7, 6, 5, 4, 3, 10]
+
+
 async def test_quoted_names_a_composite_key_and_a_token(db, form):
     keys = ["it''s", 'a"b\\', "", "NULL", "{,}", "?%"]
     await db.sql(

@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from streamfw import QueueTable
 from streamfw.errors import BrokerRefused
 
 from .kit import bare, handler_of, jobs
@@ -99,4 +100,31 @@ async def test_an_order_asks_for_an_index_on_the_key(db, caplog):
     await db.sql(re.search("needs an index on the key: (.*)", told)[1])
     caplog.clear()
     async with db.running(handler_of(table, ordered_by="key")):
+        assert "index" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    "roles",
+    [
+        {"due": "at", "done": "done_at", "dead": "dead_at"},
+        {"priority": "place", "due": "at", "queue": "kind"},
+        {"status": "kind", "status_pending": "new", "status_done": "sent"},
+        {"done": "done_at", "where": "n in (1, 2)\n  and kind = 'a'"},
+        {"due": "at", "done": "done_at", "where": "n > 0 and at <= current_timestamp"},
+    ],
+    ids=lambda roles: "-".join(roles),
+)
+async def test_a_missing_index_is_a_warning_whose_advice_ends_it(db, caplog, roles):
+    await db.sql("""create table t (id $serial, n int, held $time null, at $time null, done_at $time null,
+        dead_at $time null, place int not null, kind varchar(9))""")
+    for warnings in (1, 0):
+        caplog.clear()
+        async with db.running(handler_of(QueueTable("t", id="id", leased_until="held", **roles))):
+            advice = re.findall(r"no index for its claims.*: (create index .*)", caplog.text)
+        assert len(advice) == warnings
+        await db.sql(*advice, "select 1")
+
+
+async def test_a_table_with_its_indexes_starts_without_a_warning(db, form, caplog):
+    async with db.running(handler_of(jobs(form))):
         assert "index" not in caplog.text

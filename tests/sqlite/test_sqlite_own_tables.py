@@ -45,7 +45,7 @@ async def test_times_are_read_in_any_spelling(file):
 
     async with app.running():
         await eventually(lambda: len(seen) == 3)
-    assert seen == [(number, True, {"a": 1}, b"\xff\0") for number in (1, 2, 5)]
+    assert seen == [(number, True, {"a": 1}, b"\xff\0") for number in (2, 1, 5)]
     assert file.column("select id from job") == [3, 4]
 
 
