@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from datetime import timedelta
@@ -28,6 +29,7 @@ from .rows import SqlRow, SqlRows, as_bytes
 __all__ = ["OwnRows", "due_rows", "messages_of", "row_from_json", "selected"]
 
 _ROLES = ("message_id", "key", "attempts", "created", "headers", "priority", "leased_until")
+_BEYOND_PLANE = re.compile("[\U00010000-\U0010ffff]")  # which utf8mb3 lacks
 _MANY = 1000  # waiting rows whose keys a claim does not list
 _LOOK_AGAIN = 5.0  # seconds between two looks for rows without an id
 
@@ -304,8 +306,19 @@ class OwnRows(SqlRows):
         return self._update(changes)
 
     async def _run_own(self, session: Session, sql: str, one: Ending[TableRow]) -> None:
-        """Run a statement of the service."""
+        """Run a statement of the service. If its column cannot store the characters of the error, replace them."""
         reason = _reason(one)
+        if not reason.isascii() and self._dialect.lock:  # SQLite stores any text
+            for text in dict.fromkeys([reason, _BEYOND_PLANE.sub("\ufffd", reason)]):
+                await session.run("savepoint streamfw_own")
+                try:
+                    await session.run(*self._own_statement(sql, one, text))
+                    return
+                except Exception as error:
+                    if self.layout.blame(error) is None:
+                        raise
+                await session.run("rollback to savepoint streamfw_own")
+            reason = reason.encode("ascii", "replace").decode()
         await session.run(*self._own_statement(sql, one, reason))
 
     def _own_statement(self, sql: str, one: Ending[TableRow], error: str) -> tuple[str, list[object]]:

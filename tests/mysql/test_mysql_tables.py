@@ -218,6 +218,20 @@ async def test_a_claim_reads_the_index_in_the_order_of_priority_and_due_time(mys
     assert claimed == 5 and read < 100
 
 
+@pytest.mark.parametrize(("charset", "stored"), [("utf8mb3", "ż \ufffd"), ("latin1", "? ?"), ("utf8mb4", "ż 📫")])
+async def test_an_error_reaches_on_dead_in_any_character_set(mysql, url, charset, stored):
+    mysql.sql(
+        f"create table t (id int primary key, note varchar(9)) charset {charset}", "insert into t (id) values (1)"
+    )
+
+    @subscriber(QueueTable("t", id="id", where="note is null", on_dead="update t set note = :error where id = :id"))
+    async def handle(job: Job):
+        raise DeadLetter("ż 📫")
+
+    async with App(handle, broker=url).running():
+        await eventually(lambda: mysql.sql("select note from t") == [(stored,)])
+
+
 async def test_a_time_is_a_duration_too_and_comes_back_from_a_copied_letter(mysql, url):
     class Row(msgspec.Struct):
         span: timedelta
