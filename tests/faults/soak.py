@@ -44,7 +44,6 @@ from tests.faults.order import order_run
 from tests.faults.outages import outage_run
 from tests.faults.own_faults import OwnRun, own_poison_run
 from tests.faults.own_member import POISONED, SUBSCRIBERS
-from tests.faults.own_tables import own_tables_apart
 from tests.faults.rabbit_cuts import rabbit_cut_run
 from tests.faults.rabbit_faults import KILLED
 from tests.faults.rebalance_oracle import Findings
@@ -56,6 +55,7 @@ from tests.faults.wal import wal_run
 from tests.faults.wal_member import MODES
 from tests.faults.wal_operators import operators_run, steps_of
 from tests.faults.wal_tables import tables_run
+from tests.own_tables.trials import try_everywhere
 from tests.rabbit.rabbit_kit import TRANSPORTS
 from tests.services import kafka, mysql, postgres, rabbit, redis
 from tests.services.kafka import OwnKafka
@@ -225,8 +225,8 @@ def _tables(servers: Path, directory: Path, seed: int) -> Counts:
 
 def _own_shapes(servers: Path, directory: Path, seed: int) -> Counts:
     logging.getLogger("streamfw").addHandler(logging.FileHandler(directory / "apps.log"))
-    with postgres.own((postgres.NEWEST, postgres.OLDEST)[seed % 2], servers) as server:
-        counts = asyncio.run(own_tables_apart(server.facts, range(seed * 100, seed * 100 + 100)))
+    with postgres.own((postgres.NEWEST, postgres.OLDEST)[seed % 2], servers) as server, mysql.own(servers) as other:
+        counts = asyncio.run(try_everywhere(server.facts, other.facts, directory, range(seed * 100, seed * 100 + 100)))
     rows = counts.pop("rows")
     return {**counts, "published": rows, "handled": rows, "lost": 0}
 
@@ -468,8 +468,9 @@ SUITES: tuple[Suite[Any], ...] = (
     ),
     Suite(
         "own-table-shapes",
-        "generated tables of a service, in all forms, on Postgres 18 and 15 in turn, whose application changes and "
-        "deletes claimed rows: each row is handled, removed by the application or set aside, and no definition changes",
+        "generated tables of a service, in all forms, on SQLite, MySQL, and Postgres 18 and 15 in turn, whose "
+        "application changes and deletes claimed rows: each row is handled, removed by the application or set aside, "
+        "and no definition changes",
         4,
         _own_shapes,
         nullcontext,

@@ -1,17 +1,11 @@
-"""Slices of the soak suites ``own-tables`` and ``own-table-shapes``."""
+"""A slice of the soak suite ``own-tables``."""
 
 import pytest
 
 from tests.faults.own_faults import OwnRun
 from tests.faults.own_member import SUBSCRIBERS
-from tests.faults.own_tables import own_tables_run
 
 pytestmark = pytest.mark.timeout(300)
-
-
-@pytest.mark.parametrize(("fixture", "first"), [("database", 0), ("database15", 1000)])
-async def test_each_row_of_any_table_is_handled(request, fixture, first):
-    await own_tables_run(request.getfixturevalue(fixture), range(first, first + 15))
 
 
 @pytest.mark.parametrize("form", SUBSCRIBERS)

@@ -1,18 +1,16 @@
-"""Seeded tables of jobs, the subscribers on them, and what their application does to claimed rows."""
+"""Seeded tables with what only Postgres has: its types, partitions, schemas, triggers and policies."""
 
 from __future__ import annotations
 
 import random
 
-from streamfw import Batch
-from streamfw_postgres import QueueTable
-from streamfw_postgres.schema.identifiers import quoted
 from tests.faults import wal_shapes
+
+from .shapes import GARBLED, KEYS, ROWS, STRANGER, Shape, quoted
 
 PRELUDE = f"""{wal_shapes.PRELUDE};
 create schema "Their ""Own"" $1"; create domain moment as timestamptz(1);
 create domain tries as int2 check (value >= 0);
-create table audit (operation text); create table effect (place serial, g int);
 create table parent (id int primary key); insert into parent values (1);
 grant usage on schema "Their ""Own"" $1", streamfw to public;
 grant select, insert, update, delete on all tables in schema public, streamfw to public;
@@ -20,9 +18,6 @@ grant usage on all sequences in schema public, streamfw to public;
 create function touch() returns trigger language plpgsql as 'begin new.touched = clock_timestamp(); return new; end';
 create function audit() returns trigger language plpgsql as
   'begin insert into audit values (tg_op); return null; end'"""
-ROWS, KEYS = 24, 4
-STRANGER, GARBLED, FAILING, HOPELESS = 0, 5, 9, 14
-"""Values of ``g``: a row that is not for the subscriber, that cannot be decoded, that fails once, and for good."""
 
 _IDS = {**wal_shapes.KEYS, "timestamp(0)": "timestamp '2020-01-01' + g * interval '1 day'", "numeric(9,2)": "g / 4.0"}
 _GROWING = {"int2": "g", "bigint": "g", "positive": "g", "timestamptz": "to_timestamp(g)"}
@@ -62,15 +57,13 @@ _TRIGGERS = {
 _POLICIES = {"open": "using (true)", "hiding": "using (g > 3)", "reading": "for select using (true)"}
 
 
-class Shape:
-    """One table and its subscriber. The column ``g`` names a row. `c`: the quoted columns by role."""
+class PostgresShape(Shape):
+    """See `Shape`."""
 
-    def __init__(self, seed):
-        self.random = chance = random.Random(seed)
-        self.form = ("lease", "rowlock", "advisory")[seed % 3]
-        self.ordered = self.form != "rowlock" and chance.random() < 0.4
-        self.transactional, self.batch = chance.random() < 0.4, chance.choice([None, None, Batch(5, wait=0.01)])
-        self.workers, self.replicas = chance.choice([1, 4]), chance.choice([1, 2])
+    def __init__(self, seed, db):
+        self.db, self.random = db, random.Random(seed)
+        self.form, chance = db.forms[seed % 3], self.random
+        self._choose_subscriber()
         schema = chance.choice(["public", 'Their "Own" $1'])
         name = chance.choice(["t{}", "T {}", "it's \"{}", "ü%s{{0}}:id.{}", "claimed", "order"]).format(seed)
         self.table = f"{quoted(schema)}.{quoted(name)}"
@@ -87,21 +80,10 @@ class Shape:
         self.child = chance.choice([None] * 6 + ["cascade", "set null", "restrict"]) if referable else None
         self.policy = chance.choice([None] * 14 + ["open"] * 4 + ["hiding", "reading"])
         self.filtered, self.hooks = chance.random() < 0.3, chance.random() < 0.2
-        rows = chance.sample(sorted(set(range(1, ROWS + 1)) - {GARBLED, FAILING, HOPELESS}), 6)
-        acts = ["update", "update", "lock", "delete", "delete", "new id", *["cancel"] * self.filtered]
-        acts += [act for act, role in (("end", "done"), ("new key", "key")) if role in self.c]
-        self.early = rows[:3]  # these are changed when the first handler begins, and the others when their own does
-        self.meddling = {g: chance.choice(acts) for g in rows}
+        self._choose_meddling()
 
     def _choose_columns(self):
-        chance = self.random
-        roles = {role for role in _ROLES if chance.random() < 0.5}
-        if self.form == "lease":
-            roles.add("leased_until")
-        elif "leased_until" not in roles or chance.random() < 0.5:
-            roles -= {"leased_until", "token"}
-        if self.ordered:
-            roles = (roles | {"key"}) - {"priority"}
+        chance, roles = self.random, self._choose_roles(_ROLES)
         grows = self.ordered and "order" not in roles
         kind, value = chance.choice(list((_GROWING if grows else _IDS).items()))
         self.columns = {"id": (f"{kind} not null", value)}
@@ -116,25 +98,8 @@ class Shape:
                 definition,
                 _KEY_VALUES.get(definition, f"md5((g % {KEYS})::text)") if value == "" else value,
             )
-        self.c = {role: quoted(self._style.format(role)) for role in self.columns}
-        self.key = ", ".join(self.c[one] for one in self.ids)
+        self._name_columns()
         self._others = {f"v{place}": one for place, one in enumerate(chance.sample(list(wal_shapes.VALUES), 3))}
-
-    def __repr__(self):
-        return f"{self.source()!r}, {self.options()}, {self.replicas} replicas, {self.meddling}: {self.ddl()}"
-
-    def source(self):
-        roles = {role: self._style.format(role) for role in self.columns}
-        ids = tuple(roles.pop(one) for one in self.ids)
-        where = ["state <> 'foreign'"] * self.filtered + ["state in ('new', 'foreign')"] * self.hooks
-        row = " and ".join(f"{self.c[one]} = :{self.c[one]}" for one in self.ids)
-        if self.hooks:
-            roles |= {f"on_{end}": f"update {self.table} set state = '{end}' where {row}" for end in ("done", "dead")}
-        return QueueTable(self.given, id=ids, name="ok", form=self.form, where=" and ".join(where) or None, **roles)
-
-    def options(self):
-        order = "key" if self.ordered else None
-        return {"workers": self.workers, "batch": self.batch, "ordered_by": order, "transactional": self.transactional}
 
     def _value(self, role, g):
         definition, value = self.columns[role]
@@ -177,7 +142,7 @@ class Shape:
                 f"alter table {table} enable row level security",
                 f"create policy p on {table} {_POLICIES[self.policy]}",
             ]
-        return "; ".join([*sql, f"grant select, update, delete on {table} to public"])
+        return [*sql, f"grant select, update, delete on {table} to public"]
 
     def _insert(self):
         values = {
@@ -196,50 +161,6 @@ class Shape:
         return f"insert into {self.table} ({', '.join(values)}) select {', '.join(values.values())} from {rows}"
 
     @property
-    def has_stranger(self):
-        return (self.filtered or "queue" in self.c) and not self.columns["id"][0].startswith("positive")
-
-    @property
-    def deletes(self):
-        return "done" not in self.c and not self.hooks
-
-    @property
     def refusals(self):
-        """The words that a refusal must have. If there are none, the start has to work."""
-        causes = {
-            "no unique index": not self.unique,
-            "row-level security": self.policy in ("hiding", "reading"),
-            "foreign key": self.deletes and self.child and (self.child == "restrict" or "dead" not in self.c),
-        }
-        found = [words for words, applies in causes.items() if applies]
-        return found or ["id= is refused: operator does not exist"] * (not self._comparable)
-
-    def has_ended(self, role):
-        """Return the condition for the rows that are marked as ``done`` or ``dead``."""
-        marks = [f"state = '{role}'"]
-        if role in self.c:
-            marks.append(f"{self.c[role]} is {'true' if self.columns[role][0].startswith('bool') else 'not null'}")
-        return f"({' or '.join(marks)})"
-
-    def suffer(self, *acts):
-        """Return the rows to which the application does one of these."""
-        return {g for g, act in self.meddling.items() if act in acts}
-
-    def meddle(self, g):
-        """Return what the application does while this row is claimed."""
-        table, act, row = self.table, self.meddling[g], f"where g = {g}"
-        if act == "delete":
-            children = f"delete from child where ({self.key}) in (select {self.key} from {table} {row});"
-            return f"select from {table} {row} for update; {children if self.child else ''} delete from {table} {row}"
-        if act == "lock":
-            return f"select from {table} {row} for update; select pg_sleep(0.15)"
-        if act == "end":
-            now = "true" if self.columns["done"][0].startswith("bool") else "now()"
-            return f"update {table} set {self.c['done']} = {now} {row}"
-        if act == "new key":
-            return f"update {table} set {self.c['key']} = {self._value('key', g + 1)} {row}"
-        change = {"update": "changes = changes + 1", "cancel": "state = 'foreign'"}.get(act)
-        if act == "new id":  # its old owner cannot find it, so it waits for the end of the lease
-            change = f"{self.c['id']} = {self._value('id', g + 100)}"
-            change += f", {self.c['leased_until']} = '2002-01-01'" if "leased_until" in self.c else ""
-        return f"update {table} set {change} {row}"
+        """See `Shape.refusals`."""
+        return super().refusals or ["id= is refused: operator does not exist"] * (not self._comparable)

@@ -1,0 +1,21 @@
+"""A slice of the soak suite ``own-table-shapes``."""
+
+import pytest
+
+from .kit import Postgres
+from .postgres_shapes import PostgresShape
+from .trials import try_tables
+
+pytestmark = pytest.mark.timeout(300)
+
+
+async def test_each_row_of_any_table_is_handled(db):
+    await try_tables(db, range(12))
+
+
+@pytest.mark.parametrize(
+    ("fixture", "first"), [("database", 0), pytest.param("database15", 1000, marks=pytest.mark.soak)]
+)
+async def test_each_row_of_any_table_of_postgres_is_handled(request, fixture, first):
+    with Postgres(request.getfixturevalue(fixture)) as db:
+        await try_tables(db, range(first, first + 15), PostgresShape)
