@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import math
 from collections.abc import Sequence
 from typing import Any, Final
 
@@ -53,7 +54,7 @@ class Client:
         self.server = f"Redis {settings.master_name!r}" if self._sentinels else f"Redis at {shown(settings.hosts[0])}"
         self._sockets: dict[int, Socket] = {}
         self._opening: dict[int, asyncio.Task[Socket | BrokerError]] = {}
-        self._large_turn = asyncio.Lock()
+        self._large_turn, self._safe_size = asyncio.Lock(), math.inf
         self._was_in = self.closed = False
         self.locked_out: str | None = None
 
@@ -94,19 +95,26 @@ class Client:
             raise Cut(f"the connection to {self.server} broke: {error}{option}") from None
 
     async def _call_large(self, packed: bytes, size: int) -> Any:
-        """A server closes the connection of an argument that exceeds its limits, so no other command shares it."""
+        """A server closes the connection of an argument that exceeds its limits, so no other command shares it.
+
+        Redis 8.8 may instead never answer if that argument is far from the command's beginning. So a server that has
+        refused one size is asked before it gets another.
+        """
         async with self._large_turn:
+            if size > self._safe_size and await self._refuses(size):
+                raise Oversized(self.server, size)
             socket = await self._open(_SHARED)
             try:
                 return await self.ask(socket, packed)
             except Cut as error:
-                if _TOO_LONG in str(error) or (_was_closed(socket) and await self._closes_for(size)):
+                if _TOO_LONG in str(error) or await self._refuses(size):
+                    self._safe_size = _LARGE
                     raise Oversized(self.server, size) from None
                 raise
 
-    async def _closes_for(self, size: int) -> bool:
-        """Return whether the size was the reason for a cut. The server may give none, and ``CONFIG`` may be forbidden.
-        So it gets a command of that size which does nothing, twice, and must be well afterwards."""
+    async def _refuses(self, size: int) -> bool:
+        """Return whether the server refuses an argument of this size. It may give no reason, and ``CONFIG`` may be
+        forbidden. So it must close the connection for a harmless command of that size, twice, and be well after it."""
         probe = pack(("HELLO", bytes(size)))
         try:
             for _ in range(2):
@@ -114,12 +122,15 @@ class Client:
                 try:
                     await socket.ask(probe, self._settings.command_timeout)
                 except ReplyError as error:
-                    socket.drop()
-                    return str(error) == _TOO_LONG
-                except OSError:
-                    pass
-                if not _was_closed(socket):
+                    if str(error) == _TOO_LONG:
+                        socket.drop()
+                        return True
+                except ConnectionError:
+                    continue
+                except TimeoutError:
                     return False
+                self._safe_size = max(self._safe_size, size)
+                return False
             await self._open(_SHARED)
         except BrokerUnavailable:
             return False
@@ -210,7 +221,3 @@ class Client:
         if self._sentinels:
             await self._sentinels.close()
         await asyncio.sleep(0)  # the loop closes the sockets at its next turn
-
-
-def _was_closed(socket: Socket) -> bool:
-    return isinstance(socket.broken, ConnectionError)

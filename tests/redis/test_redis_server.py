@@ -13,6 +13,7 @@ from streamfw import App, DeadLetter, Publisher, Retry, SyncPublisher, subscribe
 from streamfw.broker import Subscription
 from streamfw.config.brokers import make_broker
 from streamfw.errors import Blocked, BrokerRefused, OutcomeUnknown, Rejected, TooLarge, Unavailable
+from streamfw.observe.promises import Facts
 from streamfw.outcome import ACK, RELEASE
 from streamfw.testing.conformance._kit import numbered, outgoing
 from streamfw_redis import Channel, RedisBroker
@@ -73,6 +74,7 @@ def test_the_urls_of_other_clients(url, address):
     broker = make_broker("brokers.default", url)
     assert broker.address() == f"redis://{address}"
     assert "s3cret" not in f"{broker!r} {broker.describe()} {broker._settings!r}"
+    assert Facts(url, Subscription("orders"), broker.capabilities).broker == "redis"
 
 
 async def test_a_unix_socket(services_directory):
