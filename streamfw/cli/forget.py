@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from operator import methodcaller
 from typing import Annotated
 
 import typer
@@ -11,6 +10,7 @@ from streamfw.administration import Administration
 from streamfw.broker import Connection, QueueStatus
 from streamfw.build.table_routes import routes_of
 from streamfw.errors import Unsupported
+from streamfw.shared.options import Shared
 from streamfw.util.printable import one_line
 
 from .advice import proposed
@@ -75,12 +75,17 @@ def forget(
         who = f"group {one_line(whose)}" if whose else "no group"
         confirm(f"Discard the {what} at {one_line(name)} that wait for {who}?")
 
-    async def withdraw(connection: Connection) -> int:
-        await group_at(connection, place, name, group)  # Kafka learns of a shared group only from its subscription
-        return await Administration.of(connection).withdraw(name, whose)
-
-    gone = on_broker(place.broker, withdraw)
+    gone = _withdraw(place, name, whose)
     say(f"Forgotten; {counted(gone, 'message')} discarded.")
+
+
+def _withdraw(place: Place, name: str, group: str) -> int:
+    async def withdraw(connection: Connection) -> int:
+        if any(isinstance(one.source, Shared) for one in place.subscriptions):  # they name the stores of their groups
+            await Administration.of(connection).queues(place.subscriptions)
+        return await Administration.of(connection).withdraw(name, group)
+
+    return on_broker(place.broker, withdraw)
 
 
 def _forget_unread(url: str | None, app: str | None, group: str | None, seconds: float, yes: bool) -> None:
@@ -94,14 +99,15 @@ def _forget_unread(url: str | None, app: str | None, group: str | None, seconds:
                 for one in await Administration.of(connection).queues(place.subscriptions)
                 if group in (None, one.group)
             ]
-            return [one for one in found if one.group and one.unread is not None and one.unread >= seconds]
+            idle = [one for one in found if one.group and not one.consumers]
+            return [one for one in idle if one.unread is not None and one.unread >= seconds]
 
         found = on_broker(broker, look)
         for one in found:
             count = (one.waiting or 0) + (one.delayed or 0) + (one.in_work or 0)
             text = f"group {one_line(one.group)} of {one_line(one.name)}, unread for {age(one.unread or 0.0)}"
             if yes or confirm(f"Discard the {count:,} messages for {text}?", abort=False):
-                gone = on_broker(broker, methodcaller("withdraw", one.name, one.group))
+                gone = _withdraw(place, one.name, one.group)
                 say(f"Forgotten: {text}; {counted(gone, 'message')} discarded.")
         if not found:
             say(f"{broker.describe()}: every group was read since then, or the broker does not know.")

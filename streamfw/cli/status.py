@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from functools import partial
 from typing import Annotated, TypeVar
 
@@ -17,7 +17,8 @@ from streamfw.config.brokers import missing_package
 from streamfw.config.reading import read
 from streamfw.errors import Unsupported
 from streamfw.http.activity import SubscriberActivity
-from streamfw.observe.depths import Depth, read_depths
+from streamfw.memory.broker import MemoryBroker
+from streamfw.observe.depths import Depth, keeps_topics, read_depths
 from streamfw.observe.diagnosis import State, gravest, of_queue
 from streamfw.util.printable import one_line
 
@@ -70,11 +71,12 @@ def status(
 
     Each group has a state with its reason. Only a process knows busy workers, limits and overdue handlers.
 
-    With --app, only the names of that app, and those that look misspelt. RabbitMQ needs it, because it does not list
-    its queues.
+    With --app, only the names of that app, and messages that no group reads. RabbitMQ needs it, because it does not
+    list its queues.
     """
     live = [one for address in process or () for one in _subscribers_at(address)]
-    found = [queue for place in places_of(broker, app) for queue in _ask(place, app, partial(_queues, live=live))]
+    places = _places(broker, app)
+    found = [queue for place in places for queue in _ask(place, app, partial(_queues, live=live))]
     if not needs_table(found, json, "There are no queues yet."):
         return
     several = len({one.broker for one in found}) > 1
@@ -83,12 +85,18 @@ def status(
     for one in found:
         if one.state not in (None, "idle", "working") and (one.state != "stopped" or one.waiting):
             say(one_line(f"{one.name}, group {one.group}: {one.state}: {one.reason}"), "yellow")
-    _show_unread(found)
+    _show_unread(found, {place.broker.describe() for place in places if keeps_topics(place.broker)})
 
 
 def depths_of(url: str | None, app: str | None) -> list[Depth]:
     """Return the status of the queues of all brokers that the options name."""
-    return [depth for place in places_of(url, app) for depth in _ask(place, app, read_depths)]
+    return [depth for place in _places(url, app) for depth in _ask(place, app, read_depths)]
+
+
+def _places(url: str | None, app: str | None) -> list[Place]:
+    """Leave out the brokers in memory, if there is another one."""
+    places = places_of(url, app)
+    return [place for place in places if not isinstance(place.broker, MemoryBroker)] or places
 
 
 def _subscribers_at(address: str) -> list[SubscriberActivity]:
@@ -110,7 +118,7 @@ async def _queues(
     known = {(one.name, one.group): one for one in place.subscriptions}
     here = [one for one in live if not of_app or one.broker == place.broker_name]
     found = []
-    for depth in await read_depths(connection, place, of_app):
+    for depth in await read_depths(connection, place, of_app, all_unread=not keeps_topics(place.broker)):
         key, facts = (depth.name, depth.group), msgspec.structs.asdict(depth)
         if depth.group:
             retries: Sequence[RetryingMessage] = ()
@@ -152,8 +160,8 @@ def _show(found: Sequence[Queue], title: str, several: bool) -> None:
     console().print(shown)
 
 
-def _show_unread(found: Sequence[Depth]) -> None:
-    """Tell which messages no group reads. The name may be misspelt."""
+def _show_unread(found: Sequence[Depth], with_topics: Container[str]) -> None:
+    """Tell which messages no group reads. The name may be misspelt. `with_topics`: brokers that keep them anyway."""
     names = sorted({one.name for one in found if one.group})
     for one in found:
         if one.group and (one.unread or 0.0) > _FORGOTTEN and not one.consumers:
@@ -166,8 +174,7 @@ def _show_unread(found: Sequence[Depth]) -> None:
             )
         if not one.group and not one.dead_letters:
             count = (one.waiting or 0) + (one.delayed or 0)
-            say(
-                f"No group reads {one_line(one.name)} ({counted(count, 'message')}).{meant(one.name, names)} "
-                f"`{proposed('forget', one_line(one.name))}` discards what waits there.",
-                "yellow",
-            )
+            text = f"No group reads {one_line(one.name)} ({counted(count, 'message')}).{meant(one.name, names)}"
+            if one.broker not in with_topics:
+                text += f" `{proposed('forget', one_line(one.name))}` discards what waits there."
+            say(text, "yellow")

@@ -12,7 +12,7 @@ from streamfw.administration import Administration, QueueStatus
 from streamfw.broker import Broker, Connection, Subscription
 from streamfw.errors import CommandError
 
-__all__ = ["Depth", "Place", "missing_data", "read_depths", "require_data"]
+__all__ = ["Depth", "Place", "keeps_topics", "missing_data", "read_depths", "require_data"]
 
 
 class Place(msgspec.Struct):
@@ -34,9 +34,12 @@ class Depth(QueueStatus, frozen=True, kw_only=True):
     dead_letters: bool
 
 
-async def read_depths(connection: Connection, place: Place, only_subscribed: bool) -> list[Depth]:
+async def read_depths(
+    connection: Connection, place: Place, only_subscribed: bool, all_unread: bool = False
+) -> list[Depth]:
     """Return the status of a broker's queues, or only of those of the app: its subscriptions, their dead letters, its
     outbox, and what waits for a first group at its names, or at a name that looks like a misspelling of a known one.
+    `all_unread`: at any name.
 
     Raises `BrokerError`, and `Unsupported` if the broker cannot list them.
     """
@@ -48,7 +51,7 @@ async def read_depths(connection: Connection, place: Place, only_subscribed: boo
     mine |= {(one.name, one.group) for one in outboxes}
     known = {name for name, _ in mine} | {one.name for one in found if one.group}
     unread = [one.name for one in found if not one.group and not _ends_as_dead(one)]
-    mine |= {(name, "") for name in unread if difflib.get_close_matches(name, known, 1, 0.7)}
+    mine |= {(name, "") for name in unread if all_unread or difflib.get_close_matches(name, known, 1, 0.7)}
     dead = {one.dead_letter for one in place.subscriptions}
     broker = place.broker.describe()
     return [
@@ -56,6 +59,11 @@ async def read_depths(connection: Connection, place: Place, only_subscribed: boo
         for one in found
         if (not only_subscribed or (one.name, one.group) in mine or one.name in dead) and not _is_left_over(one)
     ]
+
+
+def keeps_topics(broker: Broker) -> bool:
+    """Return whether only retention removes the broker's messages, and neither a group nor `forget`."""
+    return broker.capabilities.settlement == "positional"
 
 
 def _ends_as_dead(one: QueueStatus) -> bool:

@@ -31,6 +31,11 @@ FORGOTTEN: Final = " forgotten"
 WINDOW: Final = 200_000  # offsets behind the first unfinished one, of which a `Progress` tells
 
 
+def offsets_in(addresses: Iterable[int]) -> dict[int, int]:
+    """Return the offsets by partition."""
+    return {address >> OFFSET_BITS: address & OFFSET_MASK for address in addresses}
+
+
 def merged(*some: Progress) -> Progress:
     """Return what any of these has finished, in its shortest form."""
     first = max(one.first for one in some)
@@ -83,7 +88,7 @@ async def take_over(log: ReadableLog, replica: Replica, store: JournalStore, gro
         for one in moves:
             requests += await _unfinished(log, one, machine.backlog.limits.share)
         if (await replica.submit(requests))[0]:
-            offsets = {one.first >> OFFSET_BITS: one.first & OFFSET_MASK for one in moves}
+            offsets = offsets_in(one.first for one in moves)
             logger.warning("%s continues at %s: offsets %s", replica.what, " and ".join(others), offsets)
             return
 

@@ -54,6 +54,8 @@ async def status_of(log: ReadableLog, replica: Replica, group: str) -> QueueStat
         records = await log.read(list(firsts.values()), Claim(0, 0.0), 1 << 26)
         age = max([age, *(time.time() - one.timestamp for one in records if one is not None)])
     consumers, unread = await replica.journal.attendance()
+    if unread:  # processes of earlier releases only leave rows
+        unread = min(unread, asyncio.get_running_loop().time() - replica.time_of(replica.machine.now))
     return QueueStatus(
         name=log.name,
         group=group,

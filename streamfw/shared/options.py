@@ -83,7 +83,7 @@ class Shared:
             yield f"dead_letter={subscription.name!r} is the log itself: give another name"
         if self.store is None:
             if not has_journals:
-                yield f"{self!r} keeps its state in Postgres: name such a broker with store="
+                yield f"{self!r} keeps its state in Postgres: name such a broker with store=, here or in the app"
         elif self.store_broker is None:
             yield f"Shared(store={self.store!r}): there is no such broker{near(str(self.store), self._brokers)}"
         elif not self.store_broker.offers(JournalStore):

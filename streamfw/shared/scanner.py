@@ -18,9 +18,9 @@ from streamfw.brokerkit.signal import Signal
 from streamfw.errors import BrokerClosed
 
 from .contracts import ReadableLog, Survey, Unreadable
-from .handover import progress_of
+from .handover import offsets_in, progress_of
 from .replica import Replica
-from .requests import OFFSET_BITS, OFFSET_MASK, Refill, Request, Seek, Trim
+from .requests import OFFSET_BITS, Refill, Request, Seek, Trim
 
 log = logging.getLogger("streamfw.shared")
 
@@ -156,6 +156,8 @@ class Scanner:
         if survey.due is not None:
             self._due = min(self._due, self._loop.time() + survey.due)
         if survey.restart is not None:
+            if not machine.epoch:
+                log.info("%s is new, and begins at the offsets %s", self._what, offsets_in(survey.restart[1]))
             await replica.submit([Seek(survey.restart[1], survey.restart[0], seeks)])
             return await self._look()
         if not self._proved or any(backlog.position(end >> OFFSET_BITS) > end for _, end in survey.bounds):
@@ -189,7 +191,7 @@ class Scanner:
             if not (await self._replica.submit([Seek(places, machine.epoch, seeks)]))[0]:
                 return
             text = "%s: the log has lost records that its journal knows, so it is read again from the offsets %s"
-            log.warning(text, self._what, {one >> OFFSET_BITS: one & OFFSET_MASK for one in places})
+            log.warning(text, self._what, offsets_in(places))
         self._proved = True
 
     async def _refill(self, first: int) -> Refill:

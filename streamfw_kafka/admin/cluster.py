@@ -292,7 +292,7 @@ class Cluster:
             for tp in partitions:
                 leaders = found.get(tp.topic) or ()
                 if tp.partition >= len(leaders):
-                    raise BrokerRefused(f"Kafka: {what}: there is no partition {tp.topic}-{tp.partition}")
+                    raise MissingTopic(f"Kafka: {what}: there is no partition {tp.topic}-{tp.partition}")
                 led[leaders[tp.partition]].append(tp)
             if -1 in led:
                 raise LeaderNotAvailableError(f"{led[-1][0].topic}-{led[-1][0].partition} has no leader")

@@ -59,13 +59,18 @@ def progress_in(offset: int, text: str) -> Progress:
 
 async def read_mirrors(cluster: Cluster, group: str, topic: str | None = None) -> dict[TopicPartition, Mirror]:
     """Return the positions of a shared group, in one topic or in all. Without the right to ask, there are none."""
+    try:
+        commits = await cluster.committed_with_text(group + SUFFIX)
+    except BrokerRefused as error:
+        if error.transient:
+            raise
+        return {}
     found = {}
-    with suppress(BrokerRefused):
-        for tp, (offset, text) in (await cluster.committed_with_text(group + SUFFIX)).items():
-            words = dict(word.partition("=")[::2] for word in text.split())
-            with suppress(KeyError, ValueError):  # written by another tool
-                if topic in (None, tp.topic):
-                    found[tp] = Mirror(progress_in(offset, text), words["shared"], *[int(words[n]) for n in _NUMBERS])
+    for tp, (offset, text) in commits.items():
+        words = dict(word.partition("=")[::2] for word in text.split())
+        with suppress(KeyError, ValueError):  # written by another tool
+            if topic in (None, tp.topic):
+                found[tp] = Mirror(progress_in(offset, text), words["shared"], *[int(words[n]) for n in _NUMBERS])
     return found
 
 

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -21,7 +21,7 @@ from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.message import TOMBSTONE, Headers
 from streamfw.shared.contracts import Progress, ReadableLog, SharedDelivery, Survey, Unreadable
 from streamfw.shared.requests import OFFSET_BITS, OFFSET_MASK, Scan, key_hash, packed
-from streamfw_kafka.admin.cluster import Cluster
+from streamfw_kafka.admin.cluster import Cluster, MissingTopic
 from streamfw_kafka.admin.groups import offsets_of, partitions_of
 from streamfw_kafka.admin.mirrors import Mirror, progress_in, read_mirrors, write_mirrors
 from streamfw_kafka.admin.topic_id import NO_ID, topic_id
@@ -169,14 +169,22 @@ class TopicLog(ReadableLog):
         if not self._leaders:
             raise BrokerUnavailable(f"Kafka: topic {self.name!r} does not exist any more")
         self.epoch = await topic_id(cluster, self.name)
-        self._starts = _addresses(await cluster.earliest(self._led()))
+        self._starts = await self._bounds(cluster.earliest(self._led()))
         self._refreshed = self._loop.time()
+
+    async def _bounds(self, asking: Awaitable[Mapping[TopicPartition, int]]) -> dict[int, int]:
+        """Return offsets as addresses. A deleted topic is an outage, because it may be created again."""
+        try:
+            return _addresses(await asking)
+        except MissingTopic as error:
+            self._refreshed = -math.inf
+            raise BrokerUnavailable(f"Kafka: topic {self.name!r} was deleted") from error
 
     async def survey(self, positions: Mapping[int, int], epoch: str, most: int) -> Survey:
         if self._loop.time() > self._refreshed + _KEPT or epoch != self.epoch:
             await self._refresh()
         starts = self._starts
-        ends = self._ends = _addresses(await self._cluster.latest([TopicPartition(self.name, p) for p in starts]))
+        ends = self._ends = await self._bounds(self._cluster.latest([TopicPartition(self.name, p) for p in starts]))
         survey = Survey([(starts[partition], end) for partition, end in ends.items()])
         if self._grown is not None:
             if restart := await self._restart(positions, epoch):
@@ -242,7 +250,7 @@ class TopicLog(ReadableLog):
         chunk = await self._chunks.fetch(address, size)
         partition = address >> OFFSET_BITS
         if chunk is None:
-            start = _addresses(await self._cluster.earliest([TopicPartition(self.name, partition)]))[partition]
+            start = (await self._bounds(self._cluster.earliest([TopicPartition(self.name, partition)])))[partition]
             chunk, self._refreshed = Chunk(address, start, {}), -math.inf
         if chunk.end <= address:
             raise BrokerUnavailable(f"Kafka: {self.name}-{partition} ends before offset {address & OFFSET_MASK}")

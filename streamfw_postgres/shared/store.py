@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import shlex
 from abc import abstractmethod
@@ -36,6 +37,8 @@ from streamfw_postgres.publish.notifications import Wakes
 from .into_queue import into_queue
 from .journal import DROP_JOURNALS, PostgresJournal, channel_of_journal
 from .tables import JOURNALS
+
+logger = logging.getLogger("streamfw.postgres")
 
 _LEARN_AFTER: Final = (5000, 30.0)  # published messages and seconds between two looks for logs
 _ANY = f"select from {{schema}}.consumer where grp = '{INTAKE}' and ($1::text is null or queue = $1) limit 1"
@@ -165,12 +168,17 @@ class PostgresLogs(PostgresAdministration, SharedSources, JournalStore):
         """Before a queue is registered: if its group has read a log of this name, give it the unfinished messages."""
         if not await self._rows(_NEW_BESIDE_LOG, name, group):
             return
-        for table in await self.logs(name):
-            groups = [row[1] for row in await self._rows(_GROUPS, table.identity, None)]
-            # As in a queue, messages are kept after the last group is forgotten.
-            if (group in groups or not groups) and not await self._is_sqs_queue(table, group):
-                with suppress(Removed):
-                    await into_queue(table, self, group, forgotten=not groups)
+        try:
+            for table in await self.logs(name):
+                groups = [row[1] for row in await self._rows(_GROUPS, table.identity, None)]
+                # As in a queue, messages are kept after the last group is forgotten.
+                if (group in groups or not groups) and not await self._is_sqs_queue(table, group):
+                    with suppress(Removed):
+                        await into_queue(table, self, group, forgotten=not groups)
+        except BrokerRefused as error:
+            if not isinstance(error.__cause__, asyncpg.InsufficientPrivilegeError):
+                raise
+            logger.warning("the new queue %r of %r gets no messages from the log of that name: %s", group, name, error)
 
     async def append_to_log(self, items: Sequence[Item]) -> bool:
         """Store messages of one name directly, if it is a known log. Otherwise they reach a log by its intake."""

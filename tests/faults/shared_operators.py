@@ -170,7 +170,7 @@ class Operator:
         found = await letters.list(1000)
         numbers = [int(one.body) for one in found]
         account.expect(numbers)
-        self.stored += numbers
+        self.stored += numbers if self.shared or self.url else []
         assert await letters.requeue([one.message_id for one in found]) == len(found)
 
     async def change(self, admin):
@@ -234,7 +234,7 @@ class KafkaOperator(Operator):
         await self.start(self.group)
 
 
-async def operators_run(dsn, kafka_url, seed, steps):
+async def operated_group(dsn, kafka_url, seed, steps):
     """Return the counts for the soak. Without `kafka_url`, the log is a table. Fails if the oracle objects."""
     chance = random.Random(seed)
     run, plan = (KafkaOperator if kafka_url else Operator)(dsn, kafka_url, chance), fault_plan(WEIGHTS, steps, chance)

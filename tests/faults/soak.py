@@ -50,6 +50,7 @@ from tests.faults.rebalance_oracle import Findings
 from tests.faults.rebalances import Mode, rebalance_run
 from tests.faults.redis_faults import redis_run
 from tests.faults.shared import shared_run
+from tests.faults.shared_operators import operated_group
 from tests.faults.sqlite_faults import sqlite_run
 from tests.faults.wal import wal_run
 from tests.faults.wal_member import MODES
@@ -189,6 +190,21 @@ def _exactly_once(servers: tuple[Postgres, str], directory: Path, seed: int) -> 
     assert not effects.wrong, effects.wrong
     kills = sum(effects.kills.values())
     return {"kills": kills, "published": effects.published, "handled": len(effects.shipped), "lost": 0, "duplicates": 0}
+
+
+def _shared(servers: tuple[OwnPostgres, str], directory: Path, seed: int) -> Counts:
+    server, topics = servers
+    counts: Counts = asyncio.run(shared_run(server, directory, seed, 200_000, 100))
+    for log, url in (("log table", None), ("topic", topics)):
+        steps = asyncio.run(operated_group(server.facts.dsn, url, seed, 100))["operator_steps"]
+        counts["faults"][f"operator steps on a {log}"] = sum(steps.values())
+    return counts
+
+
+@contextmanager
+def _shared_servers(directory: Path) -> Iterator[tuple[OwnPostgres, str]]:
+    with _postgres(directory) as server, _kafka(directory) as topics:
+        yield server, topics.facts.url
 
 
 def _chores(server: OwnPostgres, directory: Path, seed: int) -> Counts:
@@ -420,10 +436,11 @@ SUITES: tuple[Suite[Any], ...] = (
     ),
     Suite(
         "shared-reader",
-        "four processes share an ordered log table, with 100 faults per round; at its end, all replicas are equal",
+        "four processes share an ordered log table, with 100 faults per round; at its end, all replicas are equal. "
+        "Then an operator forgets, purges, recreates, seeks, requeues and changes the subscriber's form",
         5,
-        lambda server, directory, seed: asyncio.run(shared_run(server, directory, seed, 200_000, 100)),
-        _postgres,
+        _shared,
+        _shared_servers,
     ),
     Suite(
         "postgres-chores",

@@ -3,7 +3,7 @@
 import pytest
 
 from .shared import KILLED, SUSPENDED, judge, shared_run
-from .shared_operators import Account, operators_run
+from .shared_operators import Account, operated_group
 
 
 async def test_each_fault_once(own_durable_postgres, tmp_path):
@@ -14,7 +14,7 @@ async def test_each_fault_once(own_durable_postgres, tmp_path):
 @pytest.mark.parametrize("log", ["table", "topic"])
 async def test_each_operator_step_once(database, log, request):
     url = request.getfixturevalue("kafka").url if log == "topic" else None
-    assert len((await operators_run(database.dsn, url, seed=1, steps=12))["operator_steps"]) == 6
+    assert len((await operated_group(database.dsn, url, seed=1, steps=12))["operator_steps"]) == 6
 
 
 def test_the_account_objects_to_repeats_and_to_discarded_messages():

@@ -13,6 +13,7 @@ from aiokafka.admin import AIOKafkaAdminClient
 from streamfw import App, DeadLetter, Retry, Shared, subscriber
 from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused, BrokerUnavailable
+from streamfw.shared.presence import Presence
 from streamfw.shared.reader import Reader
 from streamfw.testing.conformance._kit import outgoing
 from streamfw_kafka import KafkaBroker, Topic
@@ -179,6 +180,17 @@ async def test_commands_know_a_group_without_its_store(site):
     async with App(handle, brokers=site.brokers).running():
         await eventually(lambda: 3 in seen)
     assert seen == [1, 3]
+
+
+async def test_a_group_whose_journal_is_lost_continues(site, database, caplog):
+    await site.send([1, 2])
+    async with site.reader() as reader:
+        assert await take(reader, 1) == [1]
+        await Presence(reader, LONG).close()
+    await database.administer("select streamfw.journal_drop(id) from streamfw.journal")
+    async with site.reader() as reader:
+        assert await take(reader, 1) == [2]
+    assert "continues at the position that Kafka has for it: offsets {0: 1}" in caplog.text
 
 
 async def test_a_consumer_group_is_continued(site):

@@ -368,6 +368,15 @@ async def test_a_group_is_a_queue_or_shared(site):
     assert await take(await site.reader()) == ["new"]
 
 
+async def test_a_queue_gets_the_unlisted_messages_of_a_parked_key(site):
+    reader = await site.reader()
+    await site.send(*["a"] * 10_005, "b")
+    await eventually(lambda: reader.replica.machine.backlog.position(0) == 10_006)
+    assert await take(reader, 2) == ["a", "b"]
+    await (await site.connection.open(Subscription("jobs", "g"))).close()
+    assert [one.waiting for one in await site.connection.queues() if one.group == "g"] == [10_004]
+
+
 @pytest.mark.parametrize("running", [False, True])
 async def test_a_log_that_has_lost_records_is_read_again(site, caplog, running):
     reader = await site.reader()

@@ -80,6 +80,8 @@ app = App(ship, name="shop", broker={shop!r})
     code, out, _ = run("status", "--app", f"{name}:app", "--json")
     assert (code, [row["name"] for row in json.loads(out)]) == (0, ["orders", "orders.dead", "ordres"])
     assert "No group reads ordres (1 message). Is orders meant?" in run("status", "--app", f"{name}:app")[1]
+    run("publish", "invoices", "1", "--broker", shop)
+    assert "No group reads invoices" in run("status", "--app", f"{name}:app")[1]
 
 
 def test_an_empty_broker(run: Run, url: str) -> None:
