@@ -39,6 +39,7 @@ AXES = {  # the first value is the default
     "layers": ["none", "middleware", "tracing"],  # with tracing, an operator also has the dashboard open
     "sessions": ["lasting", "expiring"],
     "neighbours": ["none", "group", "app"],
+    "store": ["none", "db"],  # the app's setting; with it, the code names no broker
     "pooler": ["none", "transaction", "direct"],  # PgBouncer in transaction mode, without and with a direct URL
 }
 
@@ -105,19 +106,19 @@ REFUSED = [  # by build(), with these words
     (when(commit="shared", handler="batch"), "a batch already has one transaction"),
     (when(commit="shared", limit="not none"), "keep its locks"),
     (when(commit="shared", source="kafka", transaction="own"), "needs a transaction in Postgres"),
-    (when(source="kafka", limit="running rate"), "cannot keep it over all processes"),
+    (when(source="kafka", limit="running rate", store="none"), "cannot keep it over all processes"),
     (when(source="redis", transaction="own"), "the broker has no transactions"),
-    (when(source="redis", limit="not none"), "cannot keep it over all processes"),
-    (when(source="rowlock advisory", limit="key"), "cannot keep it over all processes"),
-    (when(source="advisory", order="key", limit="running rate"), "cannot keep it over all processes"),
+    (when(source="redis", limit="not none", store="none"), "cannot keep it over all processes"),
+    (when(source="rowlock advisory", limit="key", store="none"), "cannot keep it over all processes"),
+    (when(source="advisory", order="key", limit="running rate", store="none"), "cannot keep it over all processes"),
     (when(source="advisory", order="key", queue="fair"), "needs form='lease'"),
     (when(source="advisory", pooler="transaction"), "needs a session"),
-    (when(queue="own", limit="not none"), "cannot keep it over all processes"),
+    (when(queue="own", limit="not none", store="none"), "cannot keep it over all processes"),
     (when(queue="own", source="rowlock", transaction="own", commit="shared"), "cannot take over a row lock"),
     (when(queue="own", source="rowlock", transaction="own", orm="not none"), "cannot take over a row lock"),
-    (when(source="rabbit", order="none", limit="not none"), "cannot keep it over all processes"),
+    (when(source="rabbit", order="none", limit="not none", store="none"), "cannot keep it over all processes"),
     (when(queue="shared", source="kafka", transaction="own"), "the broker has no transactions"),
-    (when(queue="shared", limit="not none"), "cannot keep it over all processes"),
+    (when(queue="shared", limit="not none", store="none"), "cannot keep it over all processes"),
     (when(handler="batch", limit="key"), "batch"),
     (when(inbox="transactional", transaction="none"), "does not run in a transaction of it"),
     (when(inbox="transactional", marks="other"), "does not run in a transaction of it"),
@@ -125,6 +126,9 @@ REFUSED = [  # by build(), with these words
 ]
 
 IMPOSSIBLE = [  # there is no such program
+    (when(store="db", transaction="own"), "with a store, transactional=True is a transaction of the store"),
+    (when(store="db", outbox="none"), "a store brings an outbox"),
+    (when(store="db", outbox="tracked", using="not none"), "using= goes through the store's outbox"),
     (when(source="not lease rowlock advisory", queue="fair history own"), "these are options of a Postgres queue"),
     (when(queue="own", neighbours="group"), "a service's table has no groups"),
     (when(queue="own", publisher="unique replace"), "a service's table has no unique messages"),
@@ -140,10 +144,10 @@ IMPOSSIBLE = [  # there is no such program
     (when(source="sqlite", transaction="own", event="not none failing"), "a held handler would stop all publishes"),
     (when(source="memory", event="kill"), "memory ends with its process"),
     (
-        when(source="kafka rabbit stream redis sqlite mysql", publisher="unique replace"),
+        when(source="kafka rabbit stream redis", publisher="unique replace", store="none"),
         "the broker has no unique messages",
     ),
-    (when(source="kafka stream", publisher="delayed"), "a log has no delays"),
+    (when(source="kafka stream", publisher="delayed", store="none"), "a log has no delays"),
     (when(publisher="sqs", source="not lease"), "an SQS queue is a log table"),
     (when(publisher="sqs", queue="not shared"), "an SQS queue is a log table"),
     (when(publisher="foreign sqs", using="not none"), "a foreign client has no using="),
@@ -151,8 +155,11 @@ IMPOSSIBLE = [  # there is no such program
         when(source="not lease rowlock advisory", using="not none", outbox="none tracked"),
         "using= needs Postgres or an outbox",
     ),
-    (when(publisher="unique replace", outbox="always"), "an outbox rejects unique messages"),
-    (when(publisher="unique replace", outbox="table wal", using="not none"), "an outbox rejects unique messages"),
+    (when(publisher="unique replace", outbox="always", store="none"), "an outbox rejects unique messages"),
+    (
+        when(publisher="unique replace", outbox="table wal", using="not none", store="none"),
+        "an outbox rejects unique messages",
+    ),
     (when(orm="not none", transaction="none"), "the ORM is that of the transaction"),
     (
         when(orm="not none", transaction="own", source="not lease rowlock advisory wal sqlite mysql"),

@@ -58,7 +58,12 @@ def nothing_is_lost(case, ledger):
         elif has_effects(case, group) and (lost := missing(case, ledger, group, "effect")):
             yield f"{lost} had no effect"
     condemned = {item for entry in ledger.of("failed") if entry.text == "for good" for item in entry.items}
-    if condemned and case.handler == "batch" and "none" not in (case.transaction, case.inbox):
+    if (
+        condemned
+        and case.handler == "batch"
+        and case.transaction != "none"
+        and (case.inbox, case.store) != ("none",) * 2
+    ):
         # handlers.md: a transactional batch has one outcome, also for the copies that the inbox hides from the handler.
         handled = ledger.by_item("handled", MAIN)
         condemned |= {item for item, sent in ledger.by_item("committed").items() if sent[1:] and item in handled}
@@ -105,7 +110,7 @@ def keys_keep_their_order(case, ledger):
 
 def _exactly_once(case):
     """outbox-and-inbox.md, "What is guaranteed"."""
-    if case.inbox == "transactional":
+    if case.inbox == "transactional" or (case.store == "db" and case.transaction == "store" and case.queue != "own"):
         return not (case.publisher == "foreign" and case.source in ("rabbit", "stream"))  # these have no ids
     settles_in_it = case.source != "wal" and case.queue != "shared"
     return case.transaction == "own" and settles_in_it and case.outbox == "none" and case.inbox == "none"
@@ -252,7 +257,8 @@ def surplus(case, ledger, rows):
     # A stop waits only briefly for a busy server, and warns. The row expires, and the next member removes it.
     allowed["member"] = sum("its leases end by themselves" in line.text for line in ledger.of("log"))
     if case.publisher in ("unique", "replace"):  # scheduling.md: a key's row stays until the next sweep
-        allowed["unique_key"] = len({item.key for item in ledger.by_item("committed")})
+        places = 2 if case.store == "db" else 1  # in the store, and in a broker that has unique messages too
+        allowed["unique_key"] = places * len({item.key for item in ledger.by_item("committed")})
     return {
         table: count
         for table, count in rows.items()

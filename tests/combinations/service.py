@@ -67,11 +67,13 @@ class Service:
         self.name = "item" if case.source == "wal" else site.name
         self.requests, self.effects = f"{site.name}_requests", f"{site.name}_effects"
         self.store = "db" if "db" in site.urls or role == OTHER else "default"
+        self._has_store = case.store == "db" and role != OTHER
+        self._db = {} if self._has_store else {"store": "db"}  # for components, which need no name with a store
         self._lease = SHORT if case.event == "outage" or replica == VICTIM else LONG
         layers = [layer] if case.layers == "middleware" else []
         tracked = []
         if case.outbox == "tracked" and role != LATE:
-            tracked = [Tracked("db", [self.name], again=SHORT if case.crashes else LONG)]
+            tracked = [Tracked(**self._db, names=[self.name], again=SHORT if case.crashes else LONG)]
         inbox = [self._inbox()] if case.inbox != "none" and role != WEB else []
         self.app = App(
             name=f"{role}{site.name}",
@@ -79,6 +81,7 @@ class Service:
             middleware=layers + (inbox if case.inbox_on == "app" else []),
             publish_middleware=layers + tracked,
             outbox=self._outbox(),
+            store="db" if self._has_store else None,
             tracer=OtelTracer(_TRACES) if case.layers == "tracing" else None,
             watchdog=None,  # the event loop is shared with other cases
             drain_timeout=120,
@@ -124,7 +127,7 @@ class Service:
             brokers["default"] = SqliteBroker(urls["default"], lease=lease, busy_timeout=120)
         if case.source == "mysql":
             options["lease"] = SHORT if self.replica == VICTIM else LONG
-            form = "rowlock" if case.order == "none" and case.workers == "8" else "lease"
+            form = "rowlock" if case.order == "none" and case.workers == "8" and case.limit != "key" else "lease"
             brokers["default"] = MySqlBroker(urls["default"], form=form, ssl_mode="disabled", **options)
         if case.source == "redis":
             lease = SHORT if self.replica == VICTIM else LONG
@@ -140,24 +143,26 @@ class Service:
         if self.role == OTHER:
             resent = case.outbox == "tracked" and case.crashes  # a copy must not outlive its mark
             return Inbox(store, keep=timedelta(seconds=LONG if resent else 1))
-        return Inbox(store, case.inbox, lease=self._lease)
+        return Inbox(**(self._db if store == "db" else {"store": store}), mode=case.inbox, lease=self._lease)
 
     def _limit(self):
-        rate = Limit(RATE, per=PER, store="db" if self.case.source in ("rabbit", "stream") else None)
+        rate = Limit(RATE, per=PER, **(self._db if self.case.source in ("rabbit", "stream") else {}))
         return {"running": Limit(RUNNING), "rate": rate, "key": Limit(1, by="key")}.get(self.case.limit)
 
     def _outbox(self):
         if not self.case.relayed or self.role == LATE:
             return None
+        if self._has_store and self.case.outbox == "table":
+            return None  # the store adds one
         options = {"always": self.case.outbox == "always", "relay": self.role != WEB}
         if self.case.outbox == "wal":
             options |= {"emit": True, "group": f"{OTHER if self.role == OTHER else MAIN}{self.site.name}"}
-        return Outbox("db", backoff=Backoff(first=0.1, max=1), **options)
+        return Outbox(**self._db, backoff=Backoff(first=0.1, max=1), **options)
 
     def _source(self, name):
         case = self.case
         if case.queue == "shared":
-            log, store = (Log(name, partitions=2), None) if case.on_postgres else (Topic(name), "db")
+            log, store = (Log(name, partitions=2), None) if case.on_postgres else (Topic(name), self._db.get("store"))
             return Shared(log, store=store, lease=self._lease)
         if case.queue == "own":
             roles = ["queue", "attempts", "due", "key", "headers", "payload", "message_id"]
@@ -179,10 +184,11 @@ class Service:
             self.app.subscriber(self.name, ordered_by=order, middleware=inbox + tracked)(self._handler("single", False))
             return
         own = "default" if case.source in ("memory", "wal") or (case.queue == "shared" and case.on_postgres) else True
+        in_store = True if self._has_store and case.queue != "own" else "db"
         options = {
             "workers": int(case.workers),
             "ordered_by": order,
-            "transactional": {"none": False, "own": own, "store": "db"}[case.transaction],
+            "transactional": {"none": False, "own": own, "store": in_store}[case.transaction],
             "attempts": 500,
             "backoff": Backoff(first=0.2, max=1),
             "on_error": {Hopeless: DeadLetter},

@@ -74,7 +74,7 @@ def assert_refused(app, *words):
 
 def facts_of(plan):
     built = Service(plan, None).app.build()
-    subscriber = built.subscribers[-1]
+    *_, subscriber = (one for one in built.subscribers if not one.internal)
     return Facts(built.brokers["default"].url, subscriber.subscription, subscriber.capabilities)
 
 
@@ -238,7 +238,7 @@ class Cell:
         """Return the last errors of the retries that the broker lists."""
         if not isinstance(connection := self.client.connection(), Retrying):
             return []
-        (subscriber,) = Service(plan_of(self.name, self.site), None).app.build().subscribers
+        subscriber = Service(plan_of(self.name, self.site), None).app.build().subscribers[0]
         return [retry.error for retry in await connection.retries(subscriber.subscription)]
 
     # -- waiting

@@ -56,12 +56,16 @@ class Form:
     source: Callable[[Site, str, float], object] = lambda site, *_: site.name
     options: dict = field(default_factory=dict)
     needs_store: bool = False
+    app_store: str | None = None  # the app's setting, which names a SQLite file
 
     def brokers(self, site, lease=LONG, member=None):
         """Return the brokers of an app. `member` is a name that a process keeps over its restarts."""
         found = {"default": self._broker(site, lease, member)}
         if self.needs_store:
             found["db"] = _postgres(site.store, lease=lease)
+        if self.app_store:
+            url = f"sqlite:///{site.directory}/store.db?synchronous=normal"
+            found[self.app_store] = streamfw_sqlite.SqliteBroker(url, lease=lease, busy_timeout=120)
         return found
 
     def _broker(self, site, lease, member):
@@ -136,13 +140,14 @@ FORMS = {
     "rabbit_classic": Form("rabbit", _classic),
     "rabbit_stream": Form("rabbit", _stream, needs_store=True),
     "redis": Form("redis"),
+    **{f"stored_{server}": Form(server, app_store="db") for server in ("kafka", "rabbit", "redis")},
 }
 
 # What build() refuses: the cells as a regular expression, and words of the error.
 REFUSED = {
     "order": [(r".*rowlock-key", "ordered_by='key'"), (r"kafka_retry-key", "overtak")],
     "passing a retry": [(r".*-none", "retries_hold_key")],
-    "order by partition": [(r"(memory|sqlite|mysql|redis|shared|postgres_(?!wal)).*", "partition")],
+    "order by partition": [(r"(memory|sqlite|mysql|redis|stored_redis|shared|postgres_(?!wal)).*", "partition")],
     "groups": [(r".*_own.*", "group")],
     "limit": [
         (r"(redis|kafka|shared|\w+_own).*", "cannot keep it over all processes"),

@@ -60,7 +60,7 @@ class Service:
             brokers[BESIDE] = MemoryBroker("memory://", max_messages=1, publish_timeout=0.05)
         elif plan.beside:
             brokers[BESIDE] = broker_beside(site, lease)
-        self.app = App(name=site.name, brokers=brokers, watchdog=None, drain_timeout=plan.drain)
+        self.app = App(name=site.name, brokers=brokers, store=form.app_store, watchdog=None, drain_timeout=plan.drain)
         options = {"backoff": Backoff(first=0.05, max=0.2), **plan.options}
         options["on_error"] = {Outage: Retry(after=600), Hopeless: DeadLetter}
         if plan.form == "rabbit_classic":  # its queue has the name of its group
@@ -165,7 +165,7 @@ class Service:
             known = None
             while not stop.is_set():
                 health = self.app.health()
-                *_, diagnosis = health.states.values()
+                *_, diagnosis = (state for name, state in health.states.items() if not name.startswith("relay_"))
                 if (health.ok, diagnosis) != known:
                     known = health.ok, diagnosis
                     self._note("health", text=f"{diagnosis.state}: {diagnosis.reason}", count=int(health.ok))

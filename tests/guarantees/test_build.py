@@ -37,7 +37,7 @@ def test_a_subscriber_is_told_its_own_exceptions(name):
     plan = plan_of(name, attempts=3)
     app = Service(plan, None).app
     app.build()
-    (subscriber,) = app.snapshot().subscribers
+    subscriber = app.snapshot().subscribers[0]  # a store adds its relay
     told = dict(subscriber.guarantees)
     assert {promise for promise in PROMISES if told[promise] != PROMISES[promise]} == exceptions(facts_of(plan)).keys()
     assert name.endswith("-none") or "given back" not in told["retries"]

@@ -102,7 +102,7 @@ async def test_a_request_gets_its_own_reply(cell):
         await ask(unanswered, timeout=0.2)
 
 
-@cells("sqlite_own-key")
+@cells("sqlite_own-key stored_kafka-key stored_rabbit-none")
 async def test_a_transaction_commits_what_its_handler_publishes_with_the_message(cell):
     if cell.refuses("transactions", transactional=True):
         return

@@ -53,7 +53,7 @@ async def test_a_backlog_beyond_held_is_passed_over_or_named(cell):
     await cell.judge_soon("any backlog", "the other keys are handled", lambda: cell.has_handled(others))
 
 
-@cells("postgres_lease-none")
+@cells("postgres_lease-none stored_redis-none")
 async def test_keys_that_wait_for_a_limit_hold_back_no_other(cell):
     store = BESIDE if cell.form.startswith(("kafka", "rabbit")) else None
     options = {"limit": Limit(1, per=3600, by="key", store=store), "workers": 4, "beside": "sqlite"}
