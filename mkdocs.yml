@@ -99,6 +99,7 @@ nav:
           - commands.md
   - Brokers:
       - Features: brokers.md
+      - Move to another broker: moving.md
       - sqlite.md
       - postgres.md
       - mysql.md
