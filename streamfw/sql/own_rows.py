@@ -324,6 +324,7 @@ class OwnRows(SqlRows):
     def _own_statement(self, sql: str, one: Ending[TableRow], error: str) -> tuple[str, list[object]]:
         ids = dict(zip(self.layout.table.ids, self.layout.parts(one.row.id), strict=True))
         known = {"id": one.row.id, "attempt": one.row.attempt, "delay": one.after, "error": error, **ids}
+        known = {self._dialect.verbatim(name): value for name, value in known.items()}
         values: list[object] = []
 
         def slot(name: str) -> str:

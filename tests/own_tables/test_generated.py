@@ -10,7 +10,7 @@ pytestmark = pytest.mark.timeout(300)
 
 
 async def test_each_row_of_any_table_is_handled(db):
-    await try_tables(db, range(12))
+    await try_tables(db, [*range(11), 211])  # that one has a question mark in the name of a value
 
 
 @pytest.mark.parametrize(
