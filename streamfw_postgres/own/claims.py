@@ -55,7 +55,7 @@ class ClaimSql:
 
     def _next_due(self) -> str:
         sql = self._sql
-        after = sql.stored("due", f"least({NOW}, to_timestamp($2::float8))")
+        after = sql.stored("due", f"least({NOW}, to_timestamp(greatest($2::float8, 0)))")
         before = sql.stored("due", f"{NOW} + $1::float8 * interval '1 s'", "ceil")
         return (
             f"select date_part('epoch', {NOW}), (select date_part('epoch', {sql.time('due')} - {NOW}) from {sql.name} "

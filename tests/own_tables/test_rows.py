@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from streamfw import Attempt, Batch, DeadLetter, Message, QueueTable, Retry, SharedCommit, subscriber
+from streamfw.broker import Subscription
 from streamfw.inbox import Inbox
 from streamfw.tables.source import RowSource
 from tests.helpers import eventually
@@ -352,6 +353,16 @@ LARAVEL = {
 }
 
 
+async def test_an_idle_source_finds_the_next_integer_time(db):
+    await db.sql(
+        "create table t (id $serial, held int, at int)", f"insert into t (at) values ({int(time.time()) + 60})"
+    )
+    async with db.broker(poll=60).connect() as connection:
+        source = await connection.open(Subscription("t", source=bare(due="at")))
+        for _ in range(2):  # the first look does not know the server's clock
+            assert 0 < await source._table.next_due(time.monotonic()) <= 60
+
+
 async def test_integer_times_as_in_the_jobs_of_laravel(db, form):
     began = int(time.time())
     await db.sql(
@@ -381,6 +392,7 @@ async def test_integer_times_as_in_the_jobs_of_laravel(db, form):
         ]
         assert await connection.retry_now(subscription, ["jobs:3"]) == 1
         await db.has(2, "jobs")
+        assert app.health().ok
     assert [one[:2] for one in seen] == [(1, 1), (1, 2), (5, 1), (3, 2)]
     assert seen[0][2] == 86400 and began <= seen[2][2] <= time.time() and seen[1][3] - seen[0][3] >= 0.1
     assert await db.count("jobs where available_at - created_at between 7200 and 7202 and attempts = 0") == 1
