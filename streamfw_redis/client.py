@@ -28,6 +28,7 @@ from .wire import Argument, Socket, pack
 __all__ = ["Argument", "Client", "Script"]
 
 _SHARED: Final = 4  # connections; one more is for large arguments
+_PATIENCE: Final = 0.1  # seconds that a command waits for a further connection
 _LARGE: Final = 1_000_000  # bytes; proto-max-bulk-len and client-query-buffer-limit are at least 1 MiB
 _TOO_LONG: Final = "ERR Protocol error: invalid bulk length"
 
@@ -152,22 +153,29 @@ class Client:
                 busy.append(socket)
             elif slot not in self._opening:
                 unused.append(slot)
-        if busy and not unused:
-            return min(busy, key=lambda one: len(one.waiting))
-        return await self._open(unused[0] if unused else 0)
+        if not busy:
+            return await self._open(unused[0] if unused else 0)
+        if unused:  # the server or its sentinels may admit no further connection, while the open ones work
+            await asyncio.wait([self._attempt(unused[0])], timeout=_PATIENCE)
+            self.check_open()
+            busy = [socket for slot in range(_SHARED) if (socket := self._usable(slot))]
+        return min(busy, key=lambda one: len(one.waiting)) if busy else await self._open(unused[0])
 
     def _usable(self, slot: int) -> Socket | None:
         socket = self._sockets.get(slot)
         return None if socket is None or socket.broken or socket.retired else socket
 
+    def _attempt(self, slot: int) -> asyncio.Task[Socket | BrokerError]:
+        """Callers share one attempt to open a connection, which outlasts their cancellation."""
+        if slot not in self._opening:
+            self._opening[slot] = asyncio.create_task(self._fill(slot), name="streamfw redis connect")
+        return self._opening[slot]
+
     async def _open(self, slot: int) -> Socket:
-        """Return the connection of a slot. Callers share one attempt to open it, which outlasts their cancellation."""
         self.check_open()
         if socket := self._usable(slot):
             return socket
-        if slot not in self._opening:
-            self._opening[slot] = asyncio.create_task(self._fill(slot), name="streamfw redis connect")
-        attempt = self._opening[slot]
+        attempt = self._attempt(slot)
         await asyncio.wait([attempt])
         self.check_open()
         result = attempt.result()

@@ -46,7 +46,7 @@ async def log_in(
             else:
                 _, socket = await loop.create_unix_connection(Socket, place[0])
             opened(socket)
-            if password:
+            if password or username:  # a user may have no password
                 await socket.ask(pack(("AUTH", username, password) if username else ("AUTH", password)), timeout)
             if s.db and not sentinel:
                 await socket.ask(pack(("SELECT", s.db)), timeout)

@@ -10,6 +10,7 @@ sentinel://:password@one:26379/0;sentinel://:password@two:26379/0?master_name=my
 from __future__ import annotations
 
 import re
+import ssl
 from collections.abc import Iterable, Mapping
 from typing import Final
 from urllib.parse import quote, unquote
@@ -97,7 +98,8 @@ _READER: Final = UrlReader(
 )
 # Options of redis-py's own client, for a URL that is shared with it. streamfw always reconnects and checks by itself.
 _OF_REDIS_PY: Final = re.compile(
-    r"(health_check_interval|socket_keepalive|retry_on_timeout|decode_responses|max_connections|protocol)=[\w.]*"
+    r"(health_check_interval|socket_keepalive|socket_read_size|retry_on_timeout|decode_responses|encoding"
+    r"|max_connections|protocol|client_name)=[\w.:%-]*"
 )
 _PARTS: Final = re.compile(r"([\w+]+)://([^/?#]*)([^?]*)\??(.*)")
 
@@ -107,6 +109,8 @@ def parsed(url: str, options: Mapping[str, object]) -> Settings:
     url = clean_url(url)
     scheme = url.partition("://")[0]
     url, socket = _in_one_form(url)
+    if isinstance(mode := options.get("ssl_cert_reqs"), ssl.VerifyMode):
+        options = {**options, "ssl_cert_reqs": mode.name}
     values = _READER.read(url, options)
     hosts = tuple((unquote(host.strip("[]")), port) for host, port in values.pop("hosts"))
     if isinstance(db := values.get("db"), str):

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import ssl
 import subprocess
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -61,6 +62,7 @@ def test_a_wrong_url(url, says):
     ("url", "address"),
     [
         ("valkey://:s3cret@h/2/", "h:6379/2"),
+        ("redis://:s3cret@h?client_name=shop-1&encoding=utf-8", "h:6379/0"),
         ("valkeys://:s3cret@h?ssl_cert_reqs=CERT_REQUIRED&health_check_interval=30&socket_timeout=5", "h:6379/0"),
         ("unix://:s3cret@/run/r.sock?db=2", "%2frun%2fr.sock/2"),
         ("redis+socket://:s3cret@/run/r.sock?virtual_host=2", "%2frun%2fr.sock/2"),
@@ -85,6 +87,10 @@ async def test_a_unix_socket(services_directory):
             assert list(client.info("keyspace")) == ["db2"]
 
 
+def test_the_constants_of_the_module_ssl():
+    assert RedisBroker("rediss://h", ssl_cert_reqs=ssl.CERT_NONE)._settings.ssl_cert_reqs == "none"
+
+
 def test_one_address_for_each_database():
     assert RedisBroker("rediss://me:x@LOCALHOST?lease=5").address() == RedisBroker("redis://127.0.0.1:6379/0").address()
     assert RedisBroker("redis://h/1").address() == RedisBroker("redis://h", db=1).address() == "redis://h:6379/1"
@@ -98,6 +104,26 @@ async def test_refused_logins(own_redis):
                 pass
         assert "s3cret" not in repr(error.value)
         assert error.value.__context__ is None
+
+
+async def test_a_user_without_a_password_logs_in(own_redis, client):
+    client.execute_command("ACL SETUSER shop on nopass ~* +@all")
+    async with RedisBroker(f"redis://shop:@127.0.0.1:{own_redis.port}").connect() as connection:
+        assert await connection.publish([outgoing("orders")]) == [None]
+
+
+@pytest.mark.parametrize("further", ["refused", "unanswered"])
+async def test_commands_share_the_open_connection_if_no_further_one_opens(own_redis, client, further):
+    passwords = [own_redis.password]
+
+    async def password():
+        if passwords:
+            return passwords.pop()
+        return "wrong" if further == "refused" else await asyncio.Future()
+
+    broker = RedisBroker(f"redis://127.0.0.1:{own_redis.port}", password=password, connect_timeout=600)
+    async with broker.connect() as connection:
+        assert all(one.ok for one in await asyncio.gather(*[connection.check() for _ in range(8)]))
 
 
 async def test_a_password_that_changes(own_redis, client, tmp_path):
