@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Final
 import asyncpg
 import msgspec
 
-from streamfw.errors import BrokerRefused
+from streamfw.errors import BrokerError
+from streamfw_postgres.errors import breaks_connection
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.schema.migrations import Migration, Part
 
@@ -136,7 +137,9 @@ class Continuity:
         try:
             if self._stores:
                 return await self._server.primary.fetch(placed(sql, self._server.schema), self._plan.slot, *values)
-        except BrokerRefused as error:
+        except BrokerError as error:  # also of a server that is full or read-only, which needs its slots read
+            if breaks_connection(error.__cause__ or error):
+                raise
             self._stores = False
             log.warning(
                 "slot %s: a change of its publication is only noticed while it is read: %s", self._plan.slot, error

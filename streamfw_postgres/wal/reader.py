@@ -57,8 +57,9 @@ select coalesce(active_pid, 0), coalesce(confirmed_flush_lsn - '0/0'::pg_lsn, 0)
 from pg_replication_slots where slot_name = $1"""
 _RESTORED: Final = (
     "the log of slot %s is not the one that was read before: the server was restored from a copy, or replaced. Reading "
-    "continues at the position of the slot there. Changes that were delivered before may no longer be in the database: "
-    "empty what mirrors its tables, and deliver their rows with Wal(.., snapshot=True) and `streamfw postgres copy`"
+    "continues at the position of the slot there. Unless this was pg_upgrade, changes that were delivered before may "
+    "no longer be in the database: empty what mirrors its tables, and deliver their rows with Wal(.., snapshot=True) "
+    "and `streamfw postgres copy`"
 )
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 import asyncpg
 
 from streamfw.broker import Subscription
-from streamfw.errors import BrokerRefused
+from streamfw.errors import BrokerError, BrokerRefused
 from streamfw_postgres.schema.migrations import Part
 from streamfw_postgres.sessions.database import Database
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
@@ -113,7 +113,7 @@ class LogReaders:
             self._check(needs)
             if any(table.snapshot for table in needs.plan.tables):
                 await self._host.require(COPIES)
-            with suppress(BrokerRefused):  # the record warns that it is not stored
+            with suppress(BrokerError):  # the record warns that it is not stored
                 await self._host.require(SLOTS)
             record = await create(server, needs)
             self._readers[needs.plan.slot] = self._reader(server, needs, wal.slot_of(subscription.group), record)

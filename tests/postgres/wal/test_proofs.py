@@ -229,3 +229,17 @@ async def test_a_fan_out_does_not_try_a_dead_letter_again(server, sql, mode):
             await sql.execute("update orders set item = $1", item)
         await caught_up(sql)
     assert tried in (["dead", "good"], ["dead", "dead", "good"])
+
+
+@newest
+@pytest.mark.parametrize("state", ["42501", "53100"])
+async def test_a_record_that_cannot_be_written_does_not_stop_the_reader(server, sql, caplog, state):
+    """A server that is read-only or full needs its slots read."""
+    follower = Follower(server)
+    await follower.run(sql)
+    await sql.execute(f"""delete from streamfw.slot_record;
+        create function fail() returns trigger language plpgsql as $$ begin raise sqlstate '{state}'; end $$;
+        create trigger fail before insert on streamfw.slot_record execute function fail()""")
+    await follower.run(sql, ORDER)
+    assert follower.ids == [1]
+    assert ["only noticed while it is read" in text for text in warned(caplog)] == [True]
