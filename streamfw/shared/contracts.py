@@ -21,6 +21,7 @@ from .requests import OFFSET_BITS, OFFSET_MASK, Scan
 
 ONLY_FOR: Final = "streamfw-only-for"
 """Header of a dead letter with its log and group. When it is requeued, the other groups of that log pass over it."""
+WHERE_FORGOTTEN: Final = "the place at which it was forgotten"
 
 
 def only_for(name: str, group: str) -> str:
@@ -110,6 +111,10 @@ class ReadableLog(ABC):
     name: str
     identity: str
     epoch: str = ""
+    start: Position = "earliest"
+    """Where a new group begins."""
+    outlives_store: bool = False
+    """True if a restore of the journal's store does not affect the log."""
     window: float = math.inf
     """For a log with expensive single reads: the number of records that it can cache."""
 
@@ -143,15 +148,15 @@ class ReadableLog(ABC):
         Nothing if the log has another clock."""
         return []
 
-    async def positions_of(self, group: str, row: int) -> dict[str, Collection[Progress]]:
-        """Return the positions that the broker has for a group, unless its journal includes them at this `row`. The
+    async def positions_of(self, group: str, at: int) -> dict[str, Collection[Progress]]:
+        """Return the positions that the broker has for a group, unless a journal of the time `at` includes them. The
         keys describe them. Raises `BrokerRefused` if a journal cannot continue there."""
         return {}
 
     async def report(  # noqa: B027 - for a broker that does not see the journals
-        self, group: str, progress: Callable[[], Mapping[int, Progress]], row: int, readers: int, seconds: float
+        self, group: str, progress: Callable[[], Mapping[int, Progress]], at: int, readers: int, seconds: float
     ) -> None:
-        """Tell the broker a group's progress at a `row` of its journal, and its `readers` for the next `seconds`."""
+        """Tell the broker a group's progress `at` a time of its journal, and its `readers` for the next `seconds`."""
 
     def cache_for(self, unfinished: Callable[[], set[int]]) -> None:  # noqa: B027 - most logs have no cache
         """Take a function that returns the addresses that may still be read."""

@@ -5,22 +5,22 @@ Theory of operation
     finished if any of them says so. A reader merges them before its first claim, and a repeat changes nothing.
 
     A forgotten group leaves a second journal, which only holds the end of the log at that time. If the group returns,
-    it continues there. So neither finished nor discarded messages come again.
+    it continues there, or at a later `start`. So neither finished nor discarded messages come again.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from itertools import zip_longest
 from typing import Final
 
 from streamfw.errors import BrokerRefused
 
-from .contracts import JournalStore, Progress, ReadableLog, Removed
+from .contracts import WHERE_FORGOTTEN, JournalStore, Progress, ReadableLog, Removed
 from .inspection import inspecting, status_of
-from .machine import Machine
+from .machine import Machine, Result
 from .replica import Replica
 from .requests import OFFSET_BITS, OFFSET_MASK, Request, Scan, Seek, packed
 
@@ -67,16 +67,37 @@ def progress_of(machine: Machine, window: int = WINDOW) -> dict[int, Progress]:
 
 async def take_over(log: ReadableLog, replica: Replica, store: JournalStore, group: str) -> None:
     """Merge the group's other positions into its journal. They overrule the `start` of a new group."""
+    start: list[int] = []
+    if log.start != "earliest":  # first, or it might pass messages of a process that has begun meanwhile
+        with suppress(ValueError):  # the survey reports it
+            start = await log.locate(log.start)
     await replica.submit([])
-    others = await log.positions_of(group, replica.seen)
+    others = await log.positions_of(group, replica.machine.now)
     if not replica.machine.epoch:
         with suppress(Removed):
             left = Replica(await store.open_journal(log.identity + FORGOTTEN, group, False), replica.what)
             await left.load()
             if left.machine.epoch == log.epoch:
-                others["the place at which it was forgotten"] = progress_of(left.machine).values()
+                others[WHERE_FORGOTTEN] = progress_of(left.machine).values()
+    if start and WHERE_FORGOTTEN in others:
+        others["its start, whichever is later"] = [Progress(address) for address in start]
+    await _merge(log, replica, others, replica.submit)
+
+
+async def recover(log: ReadableLog, replica: Replica, before: Machine) -> None:
+    """Merge the former state of a replica into a journal that has lost rows. See `Replica.on_loss`."""
+    if log.has_epoch(before.epoch):
+        await _merge(log, replica, {"the position in this process": progress_of(before).values()}, replica.write)
+
+
+async def _merge(
+    log: ReadableLog,
+    replica: Replica,
+    others: Mapping[str, Collection[Progress]],
+    write: Callable[[list[Request]], Awaitable[list[Result]]],
+) -> None:
     while others:
-        await replica.submit([])
+        await write([])
         machine, seeks = replica.machine, replica.machine.seeks
         own = progress_of(machine) if log.has_epoch(machine.epoch) else {}
         ahead = dict(own)
@@ -87,7 +108,7 @@ async def take_over(log: ReadableLog, replica: Replica, store: JournalStore, gro
         requests: list[Request] = [Seek([one.first for one in moves], log.epoch, seeks)]
         for one in moves:
             requests += await _unfinished(log, one, machine.backlog.limits.share)
-        if (await replica.submit(requests))[0]:
+        if (await write(requests))[0]:
             offsets = offsets_in(one.first for one in moves)
             logger.warning("%s continues at %s: offsets %s", replica.what, " and ".join(others), offsets)
             return

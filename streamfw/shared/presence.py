@@ -46,10 +46,10 @@ class Presence:
         reader, replica = self._reader, self._reader.replica
         try:
             readers = await replica.journal.attend(replica.writer, seconds)
-            seen = replica.seen
-            if reader.log.has_epoch(replica.machine.epoch):
-                progress = partial(progress_of, replica.machine, window)
-                await reader.log.report(reader.group, progress, seen, readers, self._seconds)
+            seen, machine = replica.seen, replica.machine
+            if reader.log.has_epoch(machine.epoch):
+                progress = partial(progress_of, machine, window)
+                await reader.log.report(reader.group, progress, machine.now, readers, self._seconds)
         except BrokerError as error:
             self._trouble.failed(error)
             return None

@@ -6,14 +6,14 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Self, TypeAlias, cast
 
 from streamfw.broker import Position, QueueStatus
 from streamfw.brokerkit.leases import rows
 
 from .contracts import Journal, JournalStore, ReadableLog, SharedDelivery, Unreadable, is_for, only_for
-from .handover import take_over
+from .handover import recover, take_over
 from .inspection import status_of
 from .machine import Grant, Standing
 from .replica import Receiver, Replica
@@ -60,6 +60,8 @@ class Reader:
         what = f"group {group!r} of {log.name!r}"
         self.replica = Replica(journal, what)
         self.replica.on_reset.append(log.forget)
+        if log.outlives_store:
+            self.replica.on_loss = partial(recover, log, self.replica)
         log.cache_for(lambda: self.replica.machine.unfinished())
         self.scanner = Scanner(log, self.replica, what)
         self._label = only_for(log.name, group)

@@ -14,7 +14,7 @@ import asyncio
 import logging
 import math
 import secrets
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from itertools import islice
 from typing import Final
 
@@ -54,7 +54,8 @@ class Receiver:
 
 
 class Replica:
-    """`on_change` is called after each exchange, and `on_reset` after a seek or a reload."""
+    """`on_change` is called after each exchange, and `on_reset` after a seek or a reload. `on_loss` gets the former
+    state if the store has lost rows, and may `write` before any claim does."""
 
     def __init__(self, journal: Journal, what: str) -> None:
         self.journal, self.what = journal, what
@@ -65,6 +66,8 @@ class Replica:
         self.paused = self.busy = False
         self.on_change: list[Callable[[], None]] = []
         self.on_reset: list[Callable[[], None]] = []
+        self.on_loss: Callable[[Machine], Awaitable[None]] | None = None
+        self._written: tuple[int, int] | None = None  # the last row that is known to be durable, and its time
         self._loop = asyncio.get_running_loop()
         self._calls: list[tuple[list[Request], asyncio.Future[list[Result]] | None]] = []
         self._digests: dict[int, int] = {}
@@ -233,8 +236,7 @@ class Replica:
         """Append one row. After `start`, only its task may call this."""
         for _ in range(5):
             if not self._loaded:
-                await self.load()
-                self._reset()
+                await self._reload()
                 # A store that has lost rows may also have lost the records that were scanned.
                 requests = [Refill(0, 0, {}) if _describes_log(one) else one for one in requests]
             row = encode_row(Row(self.writer, self.seen, self.machine.digest, requests)) if requests else None
@@ -249,10 +251,28 @@ class Replica:
                     log.error("%s: replicas disagree before row %d, so this one is loaded again", self.what, self.seen)
                 self._disagreed = self._loop.time()
                 raise BrokerUnavailable(f"{self.what}: {self.problem}")
+            if requests:
+                self._written = self.seen, self._stamp
             if self.machine.seeks != seeks:
                 self._reset()
             return results if requests else []
         raise BrokerUnavailable(f"{self.what}: this process cannot keep up with the journal")
+
+    async def _reload(self) -> None:
+        """Load, and notice a restore. Only a row before the oldest snapshot may be gone otherwise."""
+        before, written = self.machine, self._written
+        lost = (
+            written is not None
+            and await self.journal.exchange(*written, None) is None
+            and any(seen <= written[0] for seen, _, _ in await self.journal.snapshots())
+        )
+        await self.load()
+        self._reset()
+        if lost:
+            self._written = None
+            log.warning("%s: the store has lost rows, as after a restore: finished messages may come again", self.what)
+            if self.on_loss is not None:
+                await self.on_loss(before)
 
     def _reset(self) -> None:
         for callback in self.on_reset:

@@ -3,10 +3,11 @@
 It is committed for the group ``<group>.streamfw-shared``, which has no members. (The group's own name may have members
 for other topics, and Kafka then refuses commits from outside.) The text beside each offset looks like this:
 
-    shared=81:-77 row=412 readers=2 until=1764500400 took=100 done=5090:eJxjYGBg+A8AAQQBAA==
+    shared=81:-77 at=1764500370000000 readers=2 until=1764500400 took=100 done=5090:eJxjYGBg+A8AAQQBAA==
 
-``shared`` is the topic's id, and ``row`` the last row of the journal. The ``readers`` count until the given time.
-``took`` is the commit of the consumer group of the same name that the journal includes. `finished` explains ``done``.
+``shared`` is the topic's id. ``at`` is the time of the journal's last row, because row numbers of two stores cannot be
+compared. The ``readers`` count until the given time. ``took`` is the commit of the consumer group of the same name that
+the journal includes. `finished` explains ``done``.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ from .cluster import Cluster
 
 SUFFIX: Final = ".streamfw-shared"
 FORGOTTEN: Final = 10**17
-"""The row of a forgotten group, which is ahead of every journal."""
-_NUMBERS: Final = ("row", "readers", "until", "took")
+"""The time of a forgotten group, which is ahead of every journal."""
+_NUMBERS: Final = ("at", "readers", "until", "took")
 
 
 class Mirror(msgspec.Struct, frozen=True):
@@ -36,7 +37,7 @@ class Mirror(msgspec.Struct, frozen=True):
 
     progress: Progress
     topic_id: str
-    row: int = 0
+    at: int = 0
     readers: int = 0
     until: int = 0
     took: int = -1
@@ -76,7 +77,7 @@ async def read_mirrors(cluster: Cluster, group: str, topic: str | None = None) -
 
 def in_use(mirrors: Mapping[TopicPartition, Mirror]) -> bool:
     """Return whether these are the positions of a group that is not forgotten."""
-    return any(one.row != FORGOTTEN for one in mirrors.values())
+    return any(one.at != FORGOTTEN for one in mirrors.values())
 
 
 async def write_mirrors(cluster: Cluster, group: str, mirrors: Mapping[TopicPartition, Mirror]) -> None:

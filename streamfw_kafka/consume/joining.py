@@ -19,7 +19,7 @@ from streamfw.message import Outgoing
 from streamfw.shared.handover import merged
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.admin.groups import offsets_of
-from streamfw_kafka.admin.mirrors import progress_in, read_mirrors, retire_mirrors
+from streamfw_kafka.admin.mirrors import FORGOTTEN, progress_in, read_mirrors, retire_mirrors
 from streamfw_kafka.admin.topic_id import topic_id
 from streamfw_kafka.errors import DRIVER_ERRORS, translated
 from streamfw_kafka.protocol.clients import use_links
@@ -241,7 +241,7 @@ class GroupJoiner:
         ids = {name: await topic_id(self.cluster, name) for name in {tp.topic for tp in mirrors}}
         offsets, texts = {}, {}
         for tp, mirror in mirrors.items():
-            if mirror.topic_id == ids[tp.topic]:
+            if mirror.topic_id == ids[tp.topic] and (mirror.at != FORGOTTEN or self.topic.start != "latest"):
                 own = progress_in(*commits.get(tp, (0, "")))
                 progress = mirror.progress if own.first == mirror.took else merged(mirror.progress, own)
                 offsets[tp], texts[tp] = commits[tp] = progress.first, finished_word(*progress)

@@ -19,11 +19,11 @@ from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.message import TOMBSTONE, Headers
-from streamfw.shared.contracts import Progress, ReadableLog, SharedDelivery, Survey, Unreadable
+from streamfw.shared.contracts import WHERE_FORGOTTEN, Progress, ReadableLog, SharedDelivery, Survey, Unreadable
 from streamfw.shared.requests import OFFSET_BITS, OFFSET_MASK, Scan, key_hash, packed
 from streamfw_kafka.admin.cluster import Cluster, MissingTopic
 from streamfw_kafka.admin.groups import offsets_of, partitions_of
-from streamfw_kafka.admin.mirrors import Mirror, progress_in, read_mirrors, write_mirrors
+from streamfw_kafka.admin.mirrors import Mirror, in_use, progress_in, read_mirrors, write_mirrors
 from streamfw_kafka.admin.topic_id import NO_ID, topic_id
 from streamfw_kafka.protocol.link import Connector
 from streamfw_kafka.protocol.records import MESSAGE_ID, key_of, message_id_in, visible_headers
@@ -55,10 +55,13 @@ def _addresses(offsets: Mapping[TopicPartition, int]) -> dict[int, int]:
 class TopicLog(ReadableLog):
     """See `ReadableLog`. Its epoch is the topic's id. It has its own connections, because its fetches wait."""
 
+    outlives_store = True
+
     def __init__(self, connector: Connector, topic: Topic) -> None:
         settings = connector.settings
         self.name, self._topic, self._cluster = topic.name, topic, Cluster(settings, connector)
         self._chunks = Chunks(self._cluster, topic.name, settings.isolation == "read_committed")
+        self.start = topic.start or "earliest"
         self._patience = min(5.0, settings.request_timeout / 2)
         self._loop = asyncio.get_running_loop()
         self.epoch, self._refreshed = NO_ID, -math.inf
@@ -80,12 +83,12 @@ class TopicLog(ReadableLog):
     def has_epoch(self, epoch: str) -> bool:
         return bool(epoch) and (epoch == self.epoch or NO_ID in (epoch, self.epoch))
 
-    async def positions_of(self, group: str, row: int) -> dict[str, Collection[Progress]]:
+    async def positions_of(self, group: str, at: int) -> dict[str, Collection[Progress]]:
         cluster, found = self._cluster, {}
         mirrors = await read_mirrors(cluster, group, self.name)
         mirrors = {tp: one for tp, one in mirrors.items() if self.has_epoch(one.topic_id)}
         try:
-            commits = await self._commits_of(group, is_new=not row)
+            commits = await self._commits_of(group, is_new=not at)
         except BrokerRefused as error:
             if not isinstance(error.__cause__, GroupAuthorizationFailedError):
                 raise
@@ -94,8 +97,9 @@ class TopicLog(ReadableLog):
         self._took = {tp: offset for tp, (offset, _) in commits.items()}
         if any(tp not in mirrors or mirrors[tp].took != offset for tp, offset in self._took.items()):
             found["the commits of its consumer group"] = {tp: progress_in(*one) for tp, one in commits.items()}
-        if any(one.row > row for one in mirrors.values()):  # the store has lost rows, or the group was forgotten
-            found["the position that Kafka has for it"] = {tp: one.progress for tp, one in mirrors.items()}
+        if any(one.at > at for one in mirrors.values()):  # the store is outdated, or the group was forgotten
+            what = "the position that Kafka has for it" if in_use(mirrors) else WHERE_FORGOTTEN
+            found[what] = {tp: one.progress for tp, one in mirrors.items()}
         ends = await cluster.ends(self.name) if found else {}
         return {
             what: [
@@ -129,13 +133,13 @@ class TopicLog(ReadableLog):
         return commits
 
     async def report(
-        self, group: str, progress: Callable[[], Mapping[int, Progress]], row: int, readers: int, seconds: float
+        self, group: str, progress: Callable[[], Mapping[int, Progress]], at: int, readers: int, seconds: float
     ) -> None:
         until, mirrors = math.ceil(time.time() + seconds * bool(readers)), {}
         for partition, (first, digits) in progress().items():
             if partition < len(self._leaders):
                 tp, offsets = TopicPartition(self.name, partition), Progress(first & OFFSET_MASK, digits)
-                mirrors[tp] = Mirror(offsets, self.epoch, row, readers, until, self._took.get(tp, -1))
+                mirrors[tp] = Mirror(offsets, self.epoch, at, readers, until, self._took.get(tp, -1))
         await write_mirrors(self._cluster, group, mirrors)
 
     def watch(self, grown: Callable[[], None]) -> None:
@@ -206,7 +210,7 @@ class TopicLog(ReadableLog):
         """Return where a new group begins, or one whose records the topic has lost."""
         if not epoch:
             try:
-                return await self.locate(self._topic.start or "earliest")
+                return await self.locate(self.start)
             except ValueError as error:
                 raise BrokerRefused(f"Topic(start={self._topic.start!r}): {error}") from None
         lost = list(self._ends)

@@ -59,7 +59,7 @@ class OpenLog(ReadableLog):
     """See `ReadableLog`. It also applies the log's retention. `start`: where a new group begins."""
 
     def __init__(self, table: LogTable, start: Position = "earliest") -> None:
-        self.table, self._start = table, start
+        self.table, self.start = table, start
         self.name, self.identity, self.epoch = table.name, table.identity, table.identity
         self._unwatch: Callable[[], None] | None = None
         self._trimmed = asyncio.get_running_loop().time() - 55.0
@@ -82,9 +82,9 @@ class OpenLog(ReadableLog):
             return survey
         if not epoch:
             try:
-                survey.restart = (self.identity, await self.locate(self._start))
+                survey.restart = (self.identity, await self.locate(self.start))
             except ValueError as error:
-                raise BrokerRefused(f"Log(start={self._start!r}): {error}") from None
+                raise BrokerRefused(f"Log(start={self.start!r}): {error}") from None
         now = asyncio.get_running_loop().time()
         if now > self._trimmed + min(60.0, (keep or 600.0) / 10) and (not self._trimming or self._trimming.done()):
             self._trimmed, self._trimming = now, asyncio.create_task(self._trim(), name="streamfw retention")

@@ -193,6 +193,44 @@ async def test_a_group_whose_journal_is_lost_continues(site, database, caplog):
     assert "continues at the position that Kafka has for it: offsets {0: 1}" in caplog.text
 
 
+async def test_a_store_that_is_restored_under_a_running_reader(site, database, caplog):
+    await site.send([1])
+    async with site.reader() as reader:
+        assert await take(reader, 1) == [1]
+        copied = reader.replica.seen
+        await site.send([2, 3, 4])
+        some = await reader.receive(3, LONG, wait=LONG)
+        await reader.finish([one.receipt for one in some if one.body != b"3"])
+        await database.administer(f"delete from streamfw.journal_row where number > {copied}")
+        await site.send([5])
+        assert await take(reader, 2) == [3, 5]
+    assert "the store has lost rows" in caplog.text
+
+
+async def test_a_group_that_returns_to_its_first_store(site, database):
+    """The journal there has more rows, and is older."""
+    for numbers, change in (([1, 2, 3, 4], "grp = 'first'"), ([5], "grp = 'second' where grp = 'g'"), ([6], "")):
+        async with site.reader() as reader:
+            for number in numbers:
+                await site.send([number])
+                assert await take(reader, 1) == [number]
+            await Presence(reader, LONG).close()
+        if change:
+            await database.administer(f"update streamfw.journal set {change}")
+        if "second" in change:
+            await database.administer("update streamfw.journal set grp = 'g' where grp = 'first'")
+
+
+async def test_a_forgotten_group_obeys_a_later_start(site):
+    async with site.reader() as reader:
+        await Presence(reader, LONG).close()
+    await site.connection.withdraw(site.name, "g")
+    await site.send([1])
+    async with site.reader(start="latest") as reader:
+        await site.send([2])
+        assert await take(reader, 1) == [2]
+
+
 async def test_a_consumer_group_is_continued(site):
     await site.send(range(6))
     cluster, retry = site.connection.cluster, f"{site.name}.g.retry"

@@ -391,6 +391,26 @@ async def test_a_log_that_has_lost_records_is_read_again(site, caplog, running):
     assert "has lost records that its journal knows" in caplog.text
 
 
+async def test_a_restore_under_a_running_reader_is_reported(site, caplog):
+    reader = await site.reader()
+    copied = reader.replica.seen
+    await site.send("a1", "a2")
+    assert len(await take(reader)) == 2
+    await site.sql.execute(f"delete from streamfw.journal_row where number > {copied}; delete from streamfw.log_record")
+    await site.send("b1")
+    assert await take(reader, wait=LONG) == ["b1"]
+    assert caplog.text.count("the store has lost rows") == 1
+
+
+async def test_a_forgotten_group_obeys_a_later_start(site):
+    await (await site.reader()).close()
+    await site.connection.withdraw("jobs", "g")
+    await site.send("a1")
+    reader = await site.reader(start="latest")
+    await site.send("a2")
+    assert await take(reader, wait=LONG) == ["a2"]
+
+
 async def test_the_group_of_an_sqs_queue_is_not_forgotten(site):
     admin = await site.connect()
     await (await admin.sqs_catalog()).create("jobs", Definition(b"secret", {}, {}), None, 0)
