@@ -456,10 +456,17 @@ class PublishPath:
             store = self._connection(self._outbox.store)
             if unit is not None and unit.belongs_to(store):
                 return OutboxUnit(self._outbox, unit, self.broker, self.origin, self.waiting)
-            # A broker with unique messages knows better whether one that is due still waits.
-            if (waits and (message.delay or not self._has_unique)) or (self._stores_all and message.unique is None):
+            if (waits and not self._broker_decides(message)) or (self._stores_all and message.unique is None):
                 return OutboxUnit(self._outbox, store, self.broker, self.origin, self.waiting)
         return _Away(self.connected) if connection is None or self.reachability.arrival is not None else connection
+
+    def _broker_decides(self, message: Outgoing) -> bool:
+        """A broker with unique messages knows better whether one that is due still waits. But a replacement and a
+        window must meet those in the store."""
+        unique = message.unique
+        if unique is None or message.delay or not self._has_unique:
+            return False
+        return unique.if_waiting != "replace" and not unique.window
 
     def _reached(self) -> Connection | None:
         try:

@@ -11,6 +11,8 @@ from streamfw.errors import NotRunning, PublishError
 from .publisher import Publisher
 
 if TYPE_CHECKING:
+    from streamfw.message import IfWaiting, Placed
+
     from .path import PublishOptions
 
 __all__ = ["SyncPublisher", "of_this_thread"]
@@ -70,6 +72,22 @@ class SyncPublisher(Generic[T]):
         publishing = self._publisher.publish_many(payloads, key_of=key_of, **of_this_thread(options))
         answers: list[str | PublishError] = self._blocking(publishing, options)
         return answers
+
+    def publish_unique(
+        self,
+        payload: T,
+        unique_key: str,
+        *,
+        if_waiting: IfWaiting = "keep",
+        window: float = 0.0,
+        **options: Unpack[PublishOptions],
+    ) -> Placed:
+        """Publish `payload`, unless a message with this key waits. See `App.publish_unique`."""
+        publishing = self._publisher.publish_unique(
+            payload, unique_key, if_waiting=if_waiting, window=window, **of_this_thread(options)
+        )
+        placed: Placed = self._blocking(publishing, options)
+        return placed
 
     def request(self, payload: T, reply: type[R], *, timeout: float = 30.0, **options: Unpack[PublishOptions]) -> R:
         """Publish `payload` and return the reply of its handler. See `Publisher.request`."""
