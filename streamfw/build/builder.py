@@ -212,6 +212,7 @@ class Builder:
         """Find the components, also among the middleware, and let each of them check itself."""
         layers = [layer for d in declared for layer in (d.middleware if isinstance(d.middleware, Sequence) else ())]
         made = [*self._store.added, *self._transactions.orms, *([self._pools] if self._pools.borrowers else [])]
+        made += self._outbox.components()
         components = components_among(self._components, self._middleware, self._publish_middleware, layers, made)
         users = [(one.using, [*one.using.middleware, *one.compiled.components]) for one in subscribers]
         for name, mistake in component_mistakes(components, users, self._publish_middleware, self._brokers):

@@ -8,8 +8,10 @@ import msgspec
 
 from streamfw.broker import Broker, UnitOfWork
 from streamfw.brokerkit.option_errors import near, no_broker
+from streamfw.component import Component
 from streamfw.declaration import Declaration
 from streamfw.errors import Unsupported
+from streamfw.outbox.leftovers import Leftovers
 from streamfw.outbox.outbox import Outbox, OutboxUnit, queue_of
 from streamfw.outbox.ownership import Origin, alias_mistakes, spelt, target_of
 from streamfw.outbox.relay import Relay
@@ -20,6 +22,7 @@ from streamfw.outbox.waiting import Waiting
 from streamfw.publishing.path import PublishPath
 from streamfw.store.caller_unit import CallerUnit
 from streamfw.store.naming import APP_STORE, SET_STORE, store_named
+from streamfw.store.sql import SqlStore
 from streamfw.store.transactions import CallerTransactions, Transactions
 
 from .built import AppDeclaration
@@ -43,6 +46,8 @@ class OutboxUse:
             if not any(alias_mistakes(outbox.aliases)):
                 outbox = msgspec.structs.replace(outbox, aliases=(*outbox.aliases, *app.settings.outbox_aliases))
         self._outbox = outbox
+        # The default broker is the store now. Only messages for its former addresses are in the outbox.
+        self._takes_over = store.name == "default" and bool(app.settings.outbox_aliases)
         self._origins: dict[str, Origin] = {}
         self._waiting: dict[str, Waiting] = {}
 
@@ -61,6 +66,13 @@ class OutboxUse:
             paths[name].may_be_away |= bool(trackers) and name not in {*stores, *(one.store for one in trackers)}
             if self._store.name is not None and self.of(name) is not None and not any(self.mistakes()):
                 paths[name].waiting = self._waiting[name] = self._waiting_for(name, outbox)
+        if self._takes_over and not any(self.mistakes()):
+            paths["default"].waiting = msgspec.structs.replace(self._waiting_for("default", outbox), takes_new=False)
+
+    def components(self) -> list[Component]:
+        """Return what reports the messages for a former default broker, if no relay does."""
+        store = self.brokers["default"] if self._store.name == "default" and not self._takes_over else None
+        return [Leftovers()] if store is not None and store.offers(RelayStore) and store.offers(SqlStore) else []
 
     def _waiting_for(self, name: str, outbox: Outbox) -> Waiting:
         origin, queue, routes = self._origins[name], queue_of(name), routes_of(self.brokers[name])
@@ -122,6 +134,6 @@ class OutboxUse:
         if outbox is None or not outbox.relay or any(self.mistakes()):
             return []
         store = self.brokers[outbox.store]
-        targets = [name for name in self.brokers if self.of(name) is not None]
+        targets = [name for name in self.brokers if self.of(name) or (self._takes_over and name == "default")]
         relays = [Relay(outbox, store, name, self._origins.get(name), self._forward) for name in targets]
         return [declaration for relay in relays for declaration in relay.subscribers()]

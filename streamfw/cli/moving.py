@@ -47,7 +47,7 @@ def show_moves(here: Built, there: Built | list[Exception], url: str, broker: Br
     _show_changes(here, there.subscribers if isinstance(there, Built) else (), broker, url, store)
     if broker.address() != here.brokers["default"].address():
         say("\nWaiting messages, retries and dead letters do not move with the URL.")
-        if store not in (None, "default"):
+        if here.store not in (None, "default"):
             say("Delayed messages in the store do, if outbox_aliases has the former URL.")
 
 
@@ -58,7 +58,10 @@ def _could_move(
     against = [_reason(error, where) for error in errors if _stands_at(error, where)]
     calls = [f"{place} uses {feature}, which that broker refuses at the call" for feature, place in refused.items()]
     if one.broker != "default" and not against:
-        return "stays", "; ".join([f"is on broker {one.broker!r}, not the default", *calls])
+        kept = (
+            "is kept in the store" if "schedule" in one.from_store else f"is on broker {one.broker!r}, not the default"
+        )
+        return "stays", "; ".join([kept, *calls])
     if against:
         if not isinstance(one.declaration.source, str):
             against.append("a source object is one broker's own; a plain name moves")

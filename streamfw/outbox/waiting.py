@@ -27,7 +27,8 @@ _PREFIX: Final = len(digest("")) + 1
 
 class Waiting(msgspec.Struct, frozen=True):
     """The waiting messages of `broker`, in the queue `queue` of `store`. `aliases`: its other addresses.
-    `has_table`: whether a name leads to a table, whose rows have their own due time."""
+    `has_table`: whether a name leads to a table, whose rows have their own due time. `takes_new`: False if the broker
+    is the store itself."""
 
     store: str
     queue: str
@@ -35,10 +36,11 @@ class Waiting(msgspec.Struct, frozen=True):
     origin: Origin
     aliases: Sequence[str]
     has_table: Callable[[str], object]
+    takes_new: bool = True
 
     def takes(self, message: Outgoing) -> bool:
         """Return whether a message waits in the store."""
-        return bool(message.delay or message.unique) and not self.has_table(message.name)
+        return self.takes_new and bool(message.delay or message.unique) and not self.has_table(message.name)
 
     async def publish(
         self, store: Connection | UnitOfWork, messages: Sequence[Outgoing]
