@@ -136,9 +136,11 @@ class BrokerError(StreamError):
     """A connection or one of its sources failed.
 
     If `transient`, retrying can help, and the runtime reopens the source. Otherwise it stops the app.
+    `of_rights`: the user lacks a right, so no message is at fault.
     """
 
     transient: ClassVar[bool] = False
+    of_rights = False
 
 
 class BrokerUnavailable(BrokerError):

@@ -198,9 +198,11 @@ class Policy:
     - `told`: called for each outcome other than `Ack`, with the message, the error (None if the handler asked for the
       outcome), the outcome, and whether a rule decided.
     - `tracebacks`: whether dead letters keep the traceback of their error.
+
+    `suspects`: the ids of messages whose batch has asked for something impossible. They are retried, each one alone.
     """
 
-    __slots__ = ("_backoff", "_dead_letter", "_held_up", "_rules", "_told", "_tracebacks", "attempts")
+    __slots__ = ("_backoff", "_dead_letter", "_held_up", "_rules", "_told", "_tracebacks", "attempts", "suspects")
 
     def __init__(
         self,
@@ -212,6 +214,7 @@ class Policy:
         tracebacks: bool = True,
     ) -> None:
         self.attempts = attempts
+        self.suspects: set[str] = set()
         self._told, self._tracebacks = told, tracebacks
         self._backoff = backoff or Backoff()
         self._rules = tuple((on_error or {}).items())
@@ -240,7 +243,7 @@ class Policy:
                     return self._limited(message, Retry(), broken)
         if held_up:
             return self._limited(message, self._uncounted_retry(message), result)
-        if isinstance(result, MessageError) or never_succeeds(result):
+        if isinstance(result, MessageError) or (never_succeeds(result) and message.message_id not in self.suspects):
             return self._limited(message, dead_letter(result), result)
         return self._limited(message, Retry(), result)
 

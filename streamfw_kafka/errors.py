@@ -74,7 +74,9 @@ def translated(error: BaseException, what: str) -> BrokerError:
     if isinstance(error, BrokerError):
         return error
     if refusal := refusal_in(error):
-        return BrokerRefused(f"Kafka: {what}: {refusal}")
+        refused = BrokerRefused(f"Kafka: {what}: {refusal}")
+        refused.of_rights = isinstance(error, kafka.TopicAuthorizationFailedError)
+        return refused
     return BrokerUnavailable(f"Kafka: {what}: {_said(error)}")
 
 

@@ -124,6 +124,8 @@ class ChannelGone(BrokerUnavailable):
 class AccessRefused(BrokerRefused):
     """Wrong credentials, a missing vhost, or a missing permission."""
 
+    of_rights = True
+
 
 class NotFound(BrokerRefused):
     """The exchange or queue does not exist."""

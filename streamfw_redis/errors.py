@@ -29,6 +29,8 @@ class Full(NotWriting):
 class Forbidden(BrokerRefused):
     """The user may not use the command or one of its keys. Nothing has changed."""
 
+    of_rights = True
+
 
 class Oversized(BrokerRefused):
     """The server takes no argument of `size` bytes. Nothing has changed."""

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from streamfw.broker import Connection, Delivery, Subscription
-from streamfw.errors import TooLarge
+from streamfw.errors import Rejected, TooLarge
 from streamfw.message import LEFT_OUT, Outgoing, dead_letter_headers, lightened
 from streamfw.middleware import Call
 from streamfw.outcome import DeadLetter, is_outcome
@@ -27,10 +27,14 @@ def publishing(call: Call, publisher: Publisher[Any]) -> Call:
     async def call_and_publish(message: Any) -> Any:
         result = await call(message)
         if result is not None and not is_outcome(result):
-            if message.key is not None and (path := publisher._bound()).routes is not None:
-                await publisher.publish(result, key=path.inherited_key(publisher.name, result, message.key))
-            else:
-                await publisher.publish(result, key=message.key)
+            try:
+                if message.key is not None and (path := publisher._bound()).routes is not None:
+                    await publisher.publish(result, key=path.inherited_key(publisher.name, result, message.key))
+                else:
+                    await publisher.publish(result, key=message.key)
+            except Rejected as error:
+                error.was_returned = True
+                raise
         return result  # middleware gets the handler's result
 
     return call_and_publish

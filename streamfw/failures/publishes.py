@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from streamfw.errors import Duplicate, Rejected, Unsupported
+from streamfw.errors import BrokerError, Duplicate, Rejected, Unsupported
 
 __all__ = ["TransactionFailed", "never_succeeds"]
 
@@ -15,4 +15,8 @@ def never_succeeds(error: BaseException) -> bool:
     """Return whether a handler has asked a broker for something that it can never do."""
     if isinstance(error, BaseExceptionGroup):
         return any(map(never_succeeds, error.exceptions))
-    return isinstance(error, Rejected | Unsupported) and not isinstance(error, Duplicate | TransactionFailed)
+    if not isinstance(error, Rejected):
+        return isinstance(error, Unsupported)
+    cause = error.__cause__  # a right may be granted, and the server of a codec may come back
+    may_pass = isinstance(cause, OSError) or (isinstance(cause, BrokerError) and cause.of_rights)
+    return error.was_returned or not (may_pass or isinstance(error, Duplicate | TransactionFailed))

@@ -24,7 +24,7 @@ import msgspec
 from streamfw.administration import Administration
 from streamfw.broker import REPLY_PREFIX, Capabilities, Connection, Order, Subscription
 from streamfw.brokerkit.solo import Solo
-from streamfw.errors import ArgumentError, BrokerError, NotRunning, ReplyTimeout, Unroutable, Unsupported
+from streamfw.errors import ArgumentError, BrokerError, NotRunning, Rejected, ReplyTimeout, Unroutable, Unsupported
 from streamfw.message import CORRELATION_ID, NO_HEADERS, REPLY_TO, Headers, Message, Outgoing, new_message_id
 from streamfw.middleware import Call
 from streamfw.observe.logs import about
@@ -206,6 +206,9 @@ def answering(reply: Callable[[str, object, Headers], Any], patterns: tuple[str,
             await reply(address, result, Headers(repeated))
         except Unroutable:
             answers.unclaimed += 1  # the requester is gone
+        except Rejected as error:
+            error.was_returned = True
+            raise
         return result
 
     def answer(message: Any, running: Awaitable[Any]) -> Awaitable[Any]:

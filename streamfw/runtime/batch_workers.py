@@ -6,6 +6,8 @@ message and calls the handler once. A message that cannot be decoded is settled 
 All messages of a batch have the same bundle (a partition of a log). Others stay ready. A batch takes the lanes of all
 its messages. It may contain several messages of one lane, in order. If one of them is retried, those behind it in its
 lane are retried with it.
+
+If a publish that can never succeed fails a batch, nobody knows which message is at fault. So each is retried alone.
 """
 
 from __future__ import annotations
@@ -13,12 +15,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine, Hashable, Iterable, Sequence
 from contextvars import copy_context
-from typing import Any
+from typing import Any, Final
 
 from streamfw.broker import Delivery, Settlement
 from streamfw.brokerkit.signal import Signal
 from streamfw.codec import KeyedDecoder, decoded, undecoded
 from streamfw.errors import CodecUnavailable, PartialFailure
+from streamfw.failures.publishes import never_succeeds
 from streamfw.message import MessageBatch
 from streamfw.outcome import ACK, RELEASE, Outcome
 
@@ -28,6 +31,8 @@ from .plan import Plan
 from .workers import PoolEvents, Slot, WorkerPool
 
 __all__ = ["BatchWorkerPool"]
+
+REMEMBERED: Final = 10_000  # a source may take back a message that was to run alone
 
 
 class BatchWorkerPool(WorkerPool):
@@ -77,7 +82,7 @@ class BatchWorkerPool(WorkerPool):
         return self._work_batches(slot)
 
     async def _work_batches(self, slot: Slot) -> None:
-        clean = clean_context()
+        clean, suspects = clean_context(), self.policy.suspects
         while True:
             while not self.ready:
                 if self.stopping:
@@ -89,7 +94,7 @@ class BatchWorkerPool(WorkerPool):
             self._collect(messages)
             if not messages:
                 continue
-            if len(messages) < self.batch.size and self.batch.wait:
+            if len(messages) < self.batch.size and self.batch.wait and messages[0].message_id not in suspects:
                 await self._linger(messages)
             slot.holds = []
             if self.ready and self.idle:
@@ -112,13 +117,16 @@ class BatchWorkerPool(WorkerPool):
         """Fill `messages` from the ready ones and take their lanes. Messages whose lane belongs to another worker are
         parked there. Messages of another bundle stay ready."""
         ready, table, size = self.ready, self.lanes.table, self.batch.size
-        if not table and self._collect_plain(messages):
+        suspects = self.policy.suspects
+        if not table and not suspects and self._collect_plain(messages):
             return
         others: list[Delivery] = []
         ours = {message.lane for message in messages}
         for lane in ours:  # first those that others have parked here meanwhile, because they came earlier
             parked = table.get(lane)
             while parked and len(messages) < size:
+                if suspects and parked[0].message_id in suspects:
+                    return
                 messages.append(parked.popleft())
         while ready and len(messages) < size:
             message = ready.popleft()
@@ -129,6 +137,9 @@ class BatchWorkerPool(WorkerPool):
             if messages and message.bundle != messages[0].bundle:
                 others.append(message)
                 continue
+            if suspects and messages and not suspects.isdisjoint([message.message_id, messages[0].message_id]):
+                others.append(message)
+                break
             if lane is not None and lane not in ours:
                 if lane in table:
                     self.lanes.park(lane, message)
@@ -197,6 +208,8 @@ class BatchWorkerPool(WorkerPool):
         self._settle(kept, {id(m): o for m, o in [*zip(good, outcomes, strict=True), *bad]}, lanes)
 
     async def _call(self, slot: Slot, good: list[Delivery], batch: MessageBatch) -> list[Outcome]:
+        if self.policy.suspects and len(good) == 1:
+            self.policy.suspects.discard(good[0].message_id)
         try:
             result = await (apart(self.call, batch, copy_context()) if self.isolated else self.call(batch))
         except PartialFailure as partial:
@@ -256,6 +269,10 @@ class BatchWorkerPool(WorkerPool):
         ]
 
     def _all_failed(self, slot: Slot, good: list[Delivery], error: BaseException) -> list[Outcome]:
+        if len(good) > 1 and never_succeeds(error):
+            if len(self.policy.suspects) > REMEMBERED:
+                self.policy.suspects.clear()
+            self.policy.suspects.update(message.message_id for message in good)
         first = self.outcome_of(slot, good[0], error)
         if first is RELEASE:
             return [RELEASE] * len(good)

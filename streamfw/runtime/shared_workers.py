@@ -24,7 +24,7 @@ from streamfw.message import MessageBatch
 from streamfw.outcome import ACK, RELEASE, SETTLED, Outcome
 from streamfw.store.transactions import LOCK_WAIT
 
-from .batch_workers import BatchWorkerPool
+from .batch_workers import REMEMBERED, BatchWorkerPool
 from .context import apart
 from .lanes import Lanes
 from .plan import Plan
@@ -35,7 +35,6 @@ __all__ = ["SharedWorkerPool"]
 
 logger = logging.getLogger("streamfw")
 CONTENDED: Final = 20 * LOCK_WAIT  # seconds without sharing after a group may have failed on a lock
-REMEMBERED: Final = 10_000  # a source may take back a message that was to run alone
 
 
 class SharedWorkerPool(BatchWorkerPool):

@@ -213,7 +213,7 @@ class _WatchedPolicy(Policy):
     """A policy that reports its decisions."""
 
     def __init__(self, inner: Policy, decided: Callable[[Message, object, Outcome], None]) -> None:
-        self.attempts = inner.attempts
+        self.attempts, self.suspects = inner.attempts, inner.suspects
         self._inner, self._decided = inner, decided
 
     def outcome(self, message: Message, result: object) -> Outcome:

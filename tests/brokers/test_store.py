@@ -14,7 +14,7 @@ import pytest
 from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from typer.testing import CliRunner
 
-from streamfw import App, Backoff, Batch, Limit, Message, Publisher, Shared, every, subscriber
+from streamfw import App, Backoff, Batch, Limit, Message, Publisher, Shared, SyncPublisher, every, subscriber
 from streamfw.broker import Capabilities, Delivery, Subscription
 from streamfw.cli.commands import make_program
 from streamfw.errors import Duplicate, Rejected, Unsupported
@@ -29,10 +29,14 @@ from streamfw.scheduling.store import ScheduleStore
 from streamfw.testing import TestApp
 from streamfw.unique import UniqueMessages
 from streamfw_kafka import Topic
+from streamfw_kafka.errors import response_error, translated
+from streamfw_rabbit.errors import AccessRefused
+from streamfw_redis.errors import Forbidden
 from streamfw_sqlite import Transaction
 from tests.helpers import eventually, pumps_of
 
 AT_ONCE = Backoff(first=0.001, max=0.001)
+NO_TOPIC_RIGHT = translated(response_error(29), "publishing")
 
 
 class Bare(MemoryBroker):
@@ -164,6 +168,46 @@ async def test_delayed_messages_are_unique_and_can_be_changed_for_each_name_and_
         assert await app.reschedule("later", 0, unique_key="k")
         await eventually(lambda: got and got_elsewhere)
     assert (got, got_elsewhere) == ([4], [6])
+
+
+async def test_a_blocking_handler_publishes_unique_messages(bare):
+    placed = []
+
+    @subscriber("orders")
+    def sell(number: int, later: Annotated[SyncPublisher[int], "later"]) -> None:
+        placed.append(later.publish_unique(number, "k", if_waiting="replace", delay=3600).how)
+
+    async with bare.app(sell).running() as app:
+        await app.publish_many("orders", [1, 2])
+        await eventually(lambda: placed == ["new", "replaced"])
+
+
+async def test_a_replacement_and_a_window_without_a_delay_meet_the_delayed_message(shop):
+    collect, got = collector("later")
+    async with shop.app(collect).running() as app:
+        await app.publish_unique("later", 1, "k", delay=3600)
+        assert (await app.publish_unique("later", 2, "k", if_waiting="replace")).how == "replaced"
+        await app.publish_unique("later", 3, "w", window=3600, delay=0.001)
+        await eventually(lambda: sorted(got) == [2, 3])
+        assert not await app.cancel("later", unique_key="k")
+        assert (await app.publish_unique("later", 4, "w", window=3600)).how == "kept"
+
+
+async def test_delayed_messages_follow_the_app_into_the_store_itself(bare, caplog):
+    collect, got = collector("later")
+    async with bare.app().running() as app:
+        message = await app.publish("later", 1, delay=3600)
+    async with bare.app(collect, default=bare.url).running():
+        assert f"aliases=[{bare.default().url!r}]" in caplog.text
+    moved = bare.app(collect, default=bare.url)
+    moved.settings.outbox_aliases = [bare.default().url]
+    async with moved.running():
+        await moved.publish("later", 2, delay=3600, message_id="two")
+        assert await moved.reschedule("later", 0, message_id=message)
+        await eventually(lambda: got == [1])
+    async with bare.app(collect, default=bare.url).running() as app:  # the new one has not gone through the outbox
+        assert await app.reschedule("later", 0, message_id="two")
+        await eventually(lambda: got == [1, 2])
 
 
 async def test_a_delayed_message_follows_the_app_to_its_next_broker(bare):
@@ -339,6 +383,46 @@ async def test_what_a_broker_can_never_do_makes_a_dead_letter(fail):
             await tb.settle()
         tb.assert_dead_lettered(mail, times=1)
     assert 'set store = "db"' in repr(errors[0])
+
+
+@pytest.mark.parametrize("options", [{}, {"ordered_by": "key"}, {"transactional": True, "workers": 3}])
+async def test_one_rejected_publish_makes_no_dead_letters_of_the_rest_of_its_batch(bare, options):
+    done, sizes = [], []
+
+    @subscriber("orders", batch=Batch(6, wait=3600), backoff=AT_ONCE, **options)
+    async def sell(numbers: list[int]) -> None:
+        sizes.append(len(numbers))
+        for number in numbers:
+            await app.publish("sold", object() if number == 3 else number)
+        done.extend(numbers)
+
+    dead, letters = collector("orders.dead")
+    async with bare.app(sell, dead).running() as app:
+        await app.publish_many("orders", range(6), key="k")
+        await eventually(lambda: len(done + letters) == 6)
+        assert (done if "ordered_by" in options else sorted(done), letters) == ([0, 1, 2, 4, 5], [3])
+        await app.publish_many("orders", range(6, 12), key="k")
+        await eventually(lambda: len(done) == 11)
+    assert sizes == [6, 1, 1, 1, 1, 1, 1, 6]
+
+
+@pytest.mark.parametrize("cause", [Forbidden("NOPERM"), AccessRefused("403"), NO_TOPIC_RIGHT, ConnectionError()])
+async def test_a_rejected_publish_that_may_succeed_later_is_tried_again(cause):
+    attempts = []
+
+    async def refuse_once(message, call_next):
+        if attempts == [1]:
+            raise Rejected("refused") from cause
+        await call_next(message)
+
+    @subscriber("orders", backoff=AT_ONCE)
+    async def sell(message: Message) -> None:
+        attempts.append(message.attempt)
+        await app.publish("sold", 1)
+
+    async with App(sell, broker=Bare(), publish_middleware=[refuse_once]).running() as app:
+        await app.publish("orders", 1)
+        await eventually(lambda: attempts == [1, 2])
 
 
 def test_a_publisher_whose_subscribers_are_on_another_broker_is_warned_of(bare):
