@@ -121,6 +121,10 @@ REFUSED = [  # by build(), with these words
     (when(queue="shared", limit="not none", store="none"), "cannot keep it over all processes"),
     (when(handler="batch", limit="key"), "batch"),
     (when(inbox="transactional", transaction="none"), "does not run in a transaction of it"),
+    (  # an outage cuts only Postgres, so the marks are there
+        when(inbox="transactional", source="mysql", transaction="own", event="outage"),
+        "does not run in a transaction of it",
+    ),
     (when(inbox="transactional", marks="other"), "does not run in a transaction of it"),
     (when(inbox="transactional", source="kafka", transaction="own"), "does not run in a transaction of it"),
 ]
