@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import timedelta
 
 import asyncpg
@@ -10,6 +11,7 @@ import msgspec
 
 from streamfw.message import Outgoing
 from streamfw.shared.contracts import Removed
+from streamfw.shared.handover import mark_forgotten
 from streamfw.shared.reader import Reader
 from streamfw.sqs.budget import Budget
 from streamfw.sqs.contents import EXTRAS
@@ -30,7 +32,7 @@ class PostgresQueue(StoredQueue):
     """See `StoredQueue`."""
 
     def __init__(self, host: PostgresLogs, row: asyncpg.Record) -> None:
-        number, self.name, partitions, intake, self._text, self._start, self.keep, self.created, self.now = row
+        number, self.name, partitions, intake, self._text, self.start, self.keep, self.created, self.now = row
         self.definition = msgspec.json.decode(self._text, type=Definition)
         table = host.log_tables.get(self.name)
         if table is None or table.id != number:
@@ -61,7 +63,7 @@ class PostgresQueue(StoredQueue):
         if not (rows := await self._table.fetch(tables.JOIN, GROUP, self.created)):
             raise Removed(f"Postgres: queue {self.name!r} was deleted")
         journal = PostgresJournal(self._host, rows[0][0], GROUP)
-        return await Reader.join(QueueLog(self._table, self._start or "earliest", budget or Budget()), journal, GROUP)
+        return await Reader.join(QueueLog(self._table, self.start or "earliest", budget or Budget()), journal, GROUP)
 
     async def trim(self) -> None:
         await self._table.trim()
@@ -73,6 +75,8 @@ class PostgresQueue(StoredQueue):
 
     async def delete(self) -> None:
         log_stays = bool(await self._table.fetch(tables.OTHER_GROUPS, GROUP))
+        if log_stays:  # for a subscriber that creates the group again
+            await mark_forgotten(OpenLog(self._table), self._host, GROUP)
         for row in await self._table.fetch(tables.DELETE, log_stays, GROUP):
             self._host.available(channel_of_journal(row[0]))
         if not log_stays:
@@ -96,12 +100,14 @@ class PostgresCatalog(Catalog):
         if await self._rows(tables.TAKEN, name, cooldown):
             return
         host = self._host
-        (table,) = await host.logs(name) or [
-            await host.create_log(Log(name, keep=timedelta(seconds=keep or RETENTION)))
-        ]
+        old = await host.logs(name)
+        (table,) = old or [await host.create_log(Log(name, keep=timedelta(seconds=keep or RETENTION)))]
         await host.open_journal(table.identity, GROUP)
         await OpenLog(table).locate("latest")  # empties the intake, whose messages would be stored after the start
         await table.fetch(tables.CREATE, name, msgspec.json.encode(definition).decode(), definition.redrive[0], keep)
+        if old and (made := await self.get(name)) is not None and made.start:  # before a subscriber applies its own
+            with suppress(Removed):
+                await (await made.open()).close()
 
     async def names(
         self,

@@ -5,8 +5,9 @@ import pytest
 from streamfw.errors import BrokerError
 from streamfw.message import Outgoing
 from streamfw.shared.contracts import Removed
+from streamfw.shared.reader import Reader
 from streamfw.sqs.contracts import Definition
-from streamfw_postgres import PostgresBroker
+from streamfw_postgres import Log, PostgresBroker
 
 
 def message(body):
@@ -59,6 +60,16 @@ async def test_a_server_that_has_not_heard_of_the_deletion_cannot_join(catalog, 
     with pytest.raises(Removed):
         await received(old)
     assert await has_only_new_messages(new)
+
+
+@pytest.mark.parametrize("queue_first", [False, True])
+async def test_a_subscriber_that_restarts_does_not_bring_the_messages_back(connection, catalog, old, queue_first):
+    await old.delete()
+    if queue_first:
+        await old.append(message(b"late"))
+        await created(catalog)
+    await (await Reader.open(await connection.open_log(Log("q")), connection, "sqs")).close()
+    assert await has_only_new_messages(await created(catalog))
 
 
 async def test_messages_that_arrive_between_the_two_queues(database, catalog, old):
