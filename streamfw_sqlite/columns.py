@@ -40,7 +40,7 @@ def column_facts(table: QueueTable, declared: Record, created: str, is_rowid: bo
     if kind == "text" and _mentioned(name, r"check\s*\(+\s*json_valid\(\s*", created):  # as Django declares JSON
         kind = "json"
     marks = name in (table.done, table.dead)
-    if marks and default == "0" and kind not in ("boolean", "integer"):  # zero marks nothing; see `unset`
+    if marks and default in ("0", "'0'") and kind not in ("boolean", "integer"):  # zero marks nothing; see `unset`
         kind = "number" if kind == "number" else "other"
     elif kind in ("text", "date", "other") and name in [getattr(table, role) for role in TIMES]:
         kind = "timestamp"
@@ -81,7 +81,11 @@ class DeclaredColumn(OwnColumn):
         return time / SECOND if self.facts.kind == "number" else super().stored(time)
 
     def taken(self, value: object) -> object:
-        """See `OwnColumn.taken`."""
+        """See `OwnColumn.taken`. A date or a text that only its role makes a time keeps its spelling, unless an index
+        sorts by it."""
+        by_role = self.facts.kind == "timestamp" and not self.facts.type.upper().startswith(("DATETIME", "TIMESTAMP"))
+        if by_role and isinstance(value, str) and not (self._indexed and len(value) > len("2000-01-01")):
+            return value
         if self.facts.type.upper() == "TIME" and isinstance(value, str):
             with suppress(ValueError):
                 return time.fromisoformat(value).isoformat("auto" if self._of_django else "microseconds")

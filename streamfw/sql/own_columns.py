@@ -130,7 +130,7 @@ class OwnColumn(Column, ABC):
         if kind == "uuid" and _is_uuid(value):
             return UUID(value).hex
         if kind == "integer" and (span := duration_in(value)) is not None:
-            return span // TICK if self._in_microseconds else round(span.total_seconds())
+            return span // TICK if self._in_microseconds else span.total_seconds()
         if kind == "timestamp" and (span := duration_in(value)) is not None:
             return self._timestamp(EPOCH + span)
         if kind == "timestamp" and (time := _utc(value)) is not None:

@@ -71,7 +71,8 @@ def _of_type(table: QueueTable, role: str, column: ColumnFacts) -> Iterator[str]
         yield f"a token has {_TOKEN_DIGITS} digits, and the column has the type {column.type}: make it larger"
     for option, value in table.statuses.items() if role == "status" and _fits(role, column) else ():
         if isinstance(value, int):
-            fits = value <= column.largest and (column.kind == "integer" or column.untyped)
+            least = 0 if "unsigned" in column.type and not column.untyped else -column.largest - 1
+            fits = least <= value <= column.largest and (column.kind == "integer" or column.untyped)
         elif column.kind == "enum":
             fits = value in column.labels
         else:

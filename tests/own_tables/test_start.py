@@ -46,6 +46,7 @@ async def test_the_start_names_the_mistake(db):
         wrong["due='small'"] = bare(**pair, due="small")
         wrong["a token has 19 digits"] = bare(**pair, token="short")
         wrong["is no value of the type"] = bare(**pair, status="short", status_pending="far too long")
+        wrong["status_pending=-70000 is no value"] = bare(**pair, status="small", status_pending=-70_000)
     for words, table in wrong.items():
         assert re.search(words, await refusal(db, table))
 
