@@ -5,6 +5,7 @@ Numbers: "Server Error Message Reference" of MySQL, and "MariaDB Error Code Refe
 
 from __future__ import annotations
 
+import re
 import ssl
 from typing import Final
 
@@ -60,9 +61,12 @@ _TRANSIENT: Final = (
 _WRONG_SQL: Final = (1054, 1064, 1146)
 _DATA: Final = (
     *(1048, 1062, 1451, 1452, 1526, 1644, 3819, 4025),  # constraints, partitions, triggers
+    *(1118, 1139, 1172, 1301, 1369, 1411, 1525, 3143),  # sizes, patterns, paths and times in the service's SQL
     *(1242, 1264, 1265, 1292, 1364, 1366, 1406, 1690, 1906, 3105, 3140, 3141),  # values
     *(1267, 1270, 1271, 1300, 1977, 3854, 3988),  # text that a character set lacks
 )
+# The classes of SQLSTATE for values and constraints, and those that only a `signal` of the service has.
+_OF_DATA: Final = re.compile(r"0[12]|2[123]|4[45]|[5689I-RT-WYZ]")
 
 
 class Lost(BrokerUnavailable):
@@ -83,7 +87,7 @@ def _state(error: BaseException) -> str:
 def is_lost(error: BaseException) -> bool:
     """Return whether the connection cannot be used after this error of the driver."""
     code = number(error)
-    return (code < 1000 or 2000 <= code < 3000 or code in _ENDED) and _state(error) != "45000"  # a trigger's number
+    return (code < 1000 or 2000 <= code < 3000 or code in _ENDED) and not refuses_row(error)  # a trigger's number
 
 
 def refuses_login(error: BaseException) -> bool:
@@ -124,4 +128,4 @@ def failure(error: BrokerError) -> Failure | None:
 def refuses_row(error: BaseException) -> bool:
     """Return whether a type, a constraint or a trigger objects to a row. For the errors of any MySQL driver."""
     code = number(error)
-    return code in _DATA or (code not in _TRANSIENT and _state(error).startswith(("21", "22", "23", "45")))
+    return code in _DATA or (code not in _TRANSIENT and _OF_DATA.match(_state(error)) is not None)

@@ -35,8 +35,9 @@ from sqlite_master m, pragma_foreign_key_list(m.name) f where m.type = 'table' a
 class _Layout(OwnLayout):
     def blame(self, error: Exception) -> str | None:
         """A function that raises has no code of its own."""
-        raised = code_of(error) == sqlite3.SQLITE_ERROR and not str(error).startswith("no such")
-        return str(error) if raised else super().blame(error)
+        cause = error.__cause__ if isinstance(error, BrokerRefused) else error
+        raised = code_of(cause) == sqlite3.SQLITE_ERROR and not str(cause).startswith("no such")
+        return str(cause) if raised else super().blame(error)
 
 
 def _refuse(table: QueueTable, mistakes: Sequence[str]) -> None:

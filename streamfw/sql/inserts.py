@@ -75,7 +75,7 @@ async def insert_row(session: Session, layout: OwnLayout, values: Mapping[str, o
     try:
         await session.run(sql, list(row.values()))
     except Exception as error:
-        if (why := layout.dialect.refusal(error)) is None:
+        if (why := layout.blame(error)) is None:
             raise
         return why
     return None

@@ -12,7 +12,7 @@ import msgspec
 
 from streamfw.brokerkit.leases.rows import Claim, RowId
 from streamfw.brokerkit.leases.table import BACK, DEAD, DEFER, DONE, RETRY, Ending, Failure, letter_headers
-from streamfw.errors import BrokerError, BrokerRefused
+from streamfw.errors import BrokerError, BrokerRefused, UnknownRefusal
 from streamfw.message import Outgoing
 from streamfw.outcome import ACK, DeadLetter
 from streamfw.tables.letters import ROW, ROW_OF
@@ -213,7 +213,7 @@ class OwnRows(SqlRows):
         try:
             found = await session.named(f"{claimed} select * from {joined} limit 2", values)
         except Exception as error:
-            if (why := self.layout.blame(error)) is None:
+            if (why := str(error) if isinstance(error, UnknownRefusal) else self.layout.blame(error)) is None:
                 raise
             raise _obstructed(row.id, row.key if self._ordered else None, why) from error
         if len(found) == 1:
@@ -334,8 +334,9 @@ class OwnRows(SqlRows):
         return filled(self._dialect.verbatim(sql).strip().rstrip(";"), slot), values
 
     def failure(self, error: BrokerError) -> Failure | None:
-        """See `Table.failure`."""
-        return "refused" if isinstance(error, StillPending) else super().failure(error)
+        """See `Table.failure`. The service's SQL and its triggers can raise any error for one row."""
+        refused = isinstance(error, StillPending | UnknownRefusal) or self.layout.blame(error)
+        return "refused" if refused else super().failure(error)
 
     async def _copy(self, session: Session, one: Ending[TableRow]) -> None:
         """Publish a dead letter with the whole row in a header."""

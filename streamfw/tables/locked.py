@@ -23,7 +23,7 @@ from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.rows import Claim, RowId, Version
 from streamfw.brokerkit.leases.source import Home
 from streamfw.brokerkit.leases.table import BACK, DEAD, DONE, Ending, Failure
-from streamfw.errors import BrokerError, BrokerUnavailable
+from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.outcome import ACK
 
 from .options import QueueTable
@@ -197,7 +197,7 @@ class LockedSource(RowSource):
             if endings:
                 await self._plain.write(endings)
         except BrokerError as error:
-            failure = self._plain.failure(error)
+            failure = "refused" if isinstance(error, BrokerRefused) else self._plain.failure(error)
             if failure in ("refused", "locked", "slow") and (half := len(endings) // 2):
                 await self._write_apart(endings[:half])
                 await self._write_apart(endings[half:])

@@ -132,6 +132,17 @@ async def test_a_letter_stays_if_its_row_is_refused(db):
         assert (await letters.purge(), await letters.list(), await db.count("t")) == (2, [], 2)
 
 
+async def test_a_letter_that_a_trigger_refuses_stays_alone(db):
+    await db.fill(4)
+    table = jobs(done=None, dead=None, error=None)
+    await failed_once(db, table, 4)
+    await db.refuse_inserts()
+    async with db.broker(routes={"job": table}).connect() as connection:
+        with pytest.raises(NotPutBack, match="3 of 4"):
+            await (await connection.dead_letters("job.dead")).requeue()
+    assert await db.column("select n from job order by n") == [1, 2, 4]
+
+
 async def test_what_the_services_own_statement_has_done_is_not_undone(db):
     await db.fill(1)
     await db.sql(f"update job set dead_at = {db.at(0)}, n = -1")

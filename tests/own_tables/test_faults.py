@@ -276,6 +276,27 @@ async def test_a_row_for_which_the_query_raises_is_passed_over(db, form):
     await passed_over(db, jobs(form, query=query), None if form == "rowlock" else "key")
 
 
+async def test_any_error_of_the_query_concerns_one_row(db):
+    await passed_over(db, jobs(query=f"select id, {(await db.odd()).format(n='n')} as n from claimed"))
+
+
+@without("advisory")
+async def test_any_error_of_an_own_statement_concerns_one_row(db, form):
+    await db.fill(6)
+    own = f"insert into effect select {(await db.odd()).format(n='n')} from job where id = :id"
+    async with db.running(handler_of(jobs(form, on_done=own), workers=6)) as app:
+        await db.finished(5)
+        await eventually(lambda: "refuses the outcome of message 'job:3'" in pumps_of(app)[0].health().detail)
+    assert await db.column("select n from effect order by n") == [1, 2, 4, 5, 6]
+
+
+@without("sqlite", "postgres", "lease")
+async def test_row_locks_whose_outcomes_can_never_be_written_fail_health(db, form):
+    async with db.running(handler_of(jobs(form, on_done="insert into effect values (:id)"))) as app:
+        await db.sql("drop table effect", "insert into job (n) values (1)")
+        await eventually(lambda: "effect" in pumps_of(app)[0].health().detail)
+
+
 @without("rowlock")
 async def test_a_row_whose_dead_letter_is_refused_is_passed_over(db, form):
     await db.refuse_updates("new.dead_at is not null")

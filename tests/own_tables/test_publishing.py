@@ -11,7 +11,7 @@ from streamfw.codec import MsgpackCodec
 from streamfw.errors import PublishError, Rejected
 from tests.helpers import eventually
 
-from .kit import QUICKLY, Job, NewJob, Sqlite, handler_of, jobs
+from .kit import QUICKLY, Job, NewJob, Sqlite, handler_of, jobs, without
 
 JOBS = jobs()
 BARE = QueueTable("job", id="id", name="bare")
@@ -55,6 +55,22 @@ async def test_a_refused_row_fails_alone_and_generated_columns_are_ignored(db):
     errors = [str(one).lower() for one in answers if isinstance(one, Rejected)]
     texts = ["constraint", "no column for the field 'm'", "an object"]
     assert [text in error for text, error in zip(texts, errors, strict=True)] == [True] * 3
+
+
+async def test_any_error_of_a_trigger_rejects_one_row(db):
+    await db.refuse_inserts()
+    async with db.running(routes={"job": QueueTable("job", id="id")}) as app:
+        answers = await app.publish_many("job", [{"n": n} for n in (2, 3, 4)])
+    assert [type(one) for one in answers] == [str, Rejected, str]
+    assert await db.column("select n from job order by n") == [2, 4]
+
+
+@without("mysql", "postgres")
+async def test_dates_texts_and_fractions_are_stored_as_they_are(db):
+    await db.sql("create table t (id $serial, day date, made text, span integer)", "create index t_day on t (day)")
+    async with db.running(routes={"t": QueueTable("t", id="id", due="day", created="made")}) as app:
+        await app.publish("t", {"day": "2024-01-02", "made": "2024-01-02T03:04:05Z", "span": "PT1.5S"})
+    assert await db.sql("select day, made, span from t") == [("2024-01-02", "2024-01-02T03:04:05Z", 1.5)]
 
 
 async def test_options_go_to_their_columns_and_our_own_headers_are_dropped(db):
