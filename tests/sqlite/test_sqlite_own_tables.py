@@ -164,8 +164,10 @@ async def test_a_row_without_an_id_fails_health_and_none_is_published(file, capl
     assert "add `not null`" in caplog.text
 
 
-async def test_zero_marks_nothing_and_real_numbers_are_times(file):
-    file.script("""create table job (id integer primary key, until real, done datetime not null default 0, dead real);
+@pytest.mark.parametrize("zero", ["0", "'0'"])
+async def test_zero_marks_nothing_and_real_numbers_are_times(file, zero):
+    file.script(f"""create table job (id integer primary key, until real, done datetime not null default {zero},
+        dead real);
         insert into job (id, dead) values (1, 0), (2, 1.5)""")
     async with file.broker().connect() as connection:
         source = await connection.open(
