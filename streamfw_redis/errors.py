@@ -51,8 +51,9 @@ _FOR_NOW: Final = {
     "LOADING": "it is loading its data",
     "BUSY": "a script of another client is running",
 }
+_NO_RIGHT: Final = "^NOPERM|user executing the script|ACL failure"
 _PERMANENT: Final = {
-    "^NOPERM|user executing the script|ACL failure": "; docs/redis.md lists the permissions that streamfw needs",
+    _NO_RIGHT: "; docs/redis.md lists the permissions that streamfw needs",
     "^WRONGTYPE": "; a name is the key of its stream, so use another name or another database",
     "^ERR unknown (sub)?command|Unknown Redis command": "; Redis 7.0 or later is needed, with its commands' own names",
     "^(CROSSSLOT|MOVED)": "; Redis Cluster is not supported",
@@ -71,7 +72,9 @@ def answered(error: object, server: str) -> BrokerError:
         return BrokerUnavailable(f"{server} has lost a stream or its group, which is created again: {text}")
     for pattern, advice in _PERMANENT.items():
         if re.search(pattern, text):
-            return (Forbidden if code == "NOPERM" else BrokerRefused)(f"{server} refuses: {text}{advice}")
+            refused = (Forbidden if code == "NOPERM" else BrokerRefused)(f"{server} refuses: {text}{advice}")
+            refused.of_rights = pattern == _NO_RIGHT
+            return refused
     if re.search("upstream|timed? ?out|Protocol error", text):  # a proxy may have passed the command on
         return Cut(f"the connection to {server} broke: {text}")
     return UnknownRefusal(f"{server} refuses: {text}")

@@ -189,4 +189,4 @@ class Publisher:
             why = "the key of this name holds something else than a stream; use another name or another database"
             return _error(Rejected, f"{self._client.server}: {why}", message)
         error = answered(why, self._client.server)
-        return _error(Unavailable if error.transient else Rejected, str(error), message)
+        return _error(Unavailable if error.transient else Rejected, error, message)

@@ -14,6 +14,7 @@ from streamfw import App, DeadLetter, Publisher, Retry, SyncPublisher, subscribe
 from streamfw.broker import Subscription
 from streamfw.config.brokers import make_broker
 from streamfw.errors import Blocked, BrokerRefused, OutcomeUnknown, Rejected, TooLarge, Unavailable
+from streamfw.failures.publishes import never_succeeds
 from streamfw.observe.promises import Facts
 from streamfw.outcome import ACK, RELEASE
 from streamfw.testing.conformance._kit import numbered, outgoing
@@ -233,6 +234,10 @@ async def test_the_documented_permissions_are_enough(own_redis, client):
     client.execute_command("ACL SETUSER default resetkeys ~orders")
     async with broker_of(own_redis).connect() as connection:
         assert type((await connection.publish([outgoing("orders")]))[0]) is Unavailable, "no message is at fault"
+        client.execute_command("ACL SETUSER default allkeys -xadd")
+        (inside_script,) = await connection.publish([outgoing("orders")])
+    assert [never_succeeds(error) for error in (answers[1], inside_script)] == [False, False]
+    assert "permissions" in str(inside_script)
 
 
 async def test_a_full_server_blocks_publishers_and_lets_consumers_drain(own_redis, client):
