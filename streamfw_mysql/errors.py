@@ -105,7 +105,9 @@ def translated(error: BaseException, doing: str) -> BrokerError:
     if alert := certificate_alert(error):
         return BrokerRefused(f"MySQL: {doing}: {alert}; check cert and key")
     if code in _ADVICE:
-        return BrokerRefused(f"{text}; {_ADVICE[code]}")
+        refused = BrokerRefused(f"{text}; {_ADVICE[code]}")
+        refused.of_rights = _ADVICE[code] == _RIGHT
+        return refused
     if code == 1146 and "streamfw_" in said:
         return BrokerRefused(f"{text}; run `streamfw mysql migrate`")
     if is_lost(error):

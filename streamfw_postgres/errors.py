@@ -90,7 +90,9 @@ def _by_sqlstate(error: asyncpg.PostgresError, doing: str) -> BrokerError:
     text = f"Postgres: {doing}: {_said(error)} (SQLSTATE {state or 'unknown'})"
     hint = _REFUSED.get(state) or _REFUSED.get(state[:2])
     if hint:
-        return BrokerRefused(f"{text}; {hint}")
+        refused = BrokerRefused(f"{text}; {hint}")
+        refused.of_rights = state == "42501"
+        return refused
     if state.startswith(_TRANSIENT) or not state:
         return BrokerUnavailable(text)
     return BrokerRefused(text) if state.startswith(_PERMANENT) else UnknownRefusal(text)

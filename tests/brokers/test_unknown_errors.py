@@ -9,7 +9,8 @@ from aiormq.exceptions import ConnectionClosed
 from asyncmy.errors import OperationalError
 
 from streamfw import App, subscriber
-from streamfw.errors import BrokerRefused, UnknownRefusal
+from streamfw.errors import BrokerRefused, Rejected, UnknownRefusal
+from streamfw.failures.publishes import never_succeeds
 from streamfw.memory.broker import MemoryBroker
 from streamfw_kafka import errors as kafka
 from streamfw_mysql import errors as mysql
@@ -109,3 +110,15 @@ async def test_an_unknown_error_of_a_real_server_passes(database):
         await sql.execute("drop function odd cascade")
         await eventually(lambda: seen and app.health().ok)
     await sql.close()
+
+
+def test_a_missing_right_on_a_store_is_retried():
+    """`Tracked` reports every permanent error of its store as `Rejected`."""
+    denied = [
+        postgres.translated(asyncpg.InsufficientPrivilegeError("permission denied"), "tracking"),
+        mysql.translated(OperationalError(1142, "INSERT command denied"), "tracking"),
+    ]
+    for error in denied:
+        rejected = Rejected(str(error))
+        rejected.__cause__ = error
+        assert not never_succeeds(rejected)
