@@ -19,6 +19,7 @@ KEPT_TABLES = {
     r"relay": "an outbox remembers its relays, for apps that only store",
     r"log|log_record|journal.*": "a log keeps its messages for its keep=, and a group its state",
     r"sqs_queue": "a queue stays until it is deleted",
+    r"slot_record": "a slot's publication is remembered, to notice a change",
     r"history.*": "outcomes stay for their history=",
 }
 
