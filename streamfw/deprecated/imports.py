@@ -30,6 +30,7 @@ _MODULES: Final = {
     "streamfw.cli.capture": "streamfw_postgres.cli.capture",
     "streamfw.cli.fleet": "streamfw.supervisor.fleet",
     "streamfw.cli.kafka": "streamfw_kafka.cli.kafka",
+    "streamfw_kafka.consume.finished": "streamfw_kafka.protocol.finished",
     "streamfw.cli.lifeline": "streamfw.supervisor.lifeline",
     "streamfw.cli.parent": "streamfw.supervisor.parent",
     "streamfw.cli.postgres": "streamfw_postgres.cli.postgres",
