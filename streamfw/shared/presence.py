@@ -29,12 +29,18 @@ class Presence:
         self._reader, self._seconds = reader, min(max(lease, 3.0), 30.0)
         self._trouble = Trouble(log, f"{reader.replica.what}: showing it to `streamfw status`")
         self._tasks: list[asyncio.Task[None]] = []
+        self._epoch = reader.replica.machine.epoch
 
     async def begin(self) -> None:
         """Report now, and then regularly."""
         await self._report(self._seconds, _BRIEF)
         if self._reader.replica.journal.poll < math.inf:
             self._tasks.append(asyncio.create_task(self._run(), name="streamfw presence"))
+
+    async def follow_log(self) -> None:
+        """Report at once if the log is a new one, because Kafka deletes the last report with its topic."""
+        if self._epoch != self._reader.replica.machine.epoch:
+            await self._report(self._seconds, _BRIEF)
 
     async def _run(self) -> None:
         while True:
@@ -44,6 +50,7 @@ class Presence:
     async def _report(self, seconds: float, window: int) -> tuple[int, int] | None:
         """Return the row and the number of readers that were reported."""
         reader, replica = self._reader, self._reader.replica
+        self._epoch = replica.machine.epoch
         try:
             readers = await replica.journal.attend(replica.writer, seconds)
             seen, machine = replica.seen, replica.machine

@@ -131,6 +131,7 @@ class SharedSource(Source):
         if not batch and (held := leases.followable(self._run)):
             losses = leases.losses
             batch = await receive(follows=held)
+        await self.presence.follow_log()
         leases.check_if_due()
         if self._stopped or not batch or losses not in (None, leases.losses):
             self.reader.release([one.receipt for one in batch])

@@ -1,9 +1,13 @@
 """A shared group under faults."""
 
+import random
+
 import pytest
 
+from streamfw.errors import BrokerRefused
+
 from .shared import KILLED, SUSPENDED, judge, shared_run
-from .shared_operators import Account, operated_group
+from .shared_operators import Account, KafkaOperator, operated_group
 
 
 async def test_each_fault_once(own_durable_postgres, tmp_path):
@@ -34,3 +38,19 @@ def test_the_oracle_objects():
     suspended = [(SUSPENDED, "b", 0.5, 3.0)]
     assert not judge([(2.5, 0, 0, 2, "a"), (3, 0, 0, 1, "b")], 1, suspended, set()).faults
     assert judge([(2.5, 0, 0, 1, "a"), (3, 0, 0, 2, "b")], 1, suspended, set()).faults
+
+
+async def test_a_running_group_cannot_be_forgotten_after_its_topic_was_recreated(database, kafka):
+    run = KafkaOperator(database.dsn, kafka.url, random.Random(0))
+    async with run.brokers()["default"].connect() as admin:
+        try:
+            for group in run.accounts:
+                await run.start(group)
+            await run.recreate(admin)
+            await run.write(admin)
+            await run.catch_up(run.group)
+            with pytest.raises(BrokerRefused, match="still reads"):
+                await admin.withdraw(run.name, run.group)
+        finally:
+            for group in run.accounts:
+                await run.stop(group)
