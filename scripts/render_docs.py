@@ -559,6 +559,11 @@ published and handled messages are compared.
 |---|---|---|--:|--:|--:|
 {table}
 
+## Latest runs
+
+The figures above come from these runs. A run that failed counts only its rounds before the failure.
+
+{runs}
 ## Method
 
 A *duplicate* is a second delivery with a known cause. Either the process was killed, suspended beyond its lease or
@@ -573,8 +578,8 @@ does not show an outage, or a subscriber handles nothing within five seconds aft
 
 ## Repeating the tests
 
-`make soak` runs all suites, and `make soak ARGS='--only NAME'` one. This page is rendered from
-[results.json](results.json). For each suite, that file has its name, scenario, commit, Python version and seed, and
+`make soak` runs all suites, and `make soak ARGS='--only NAME...'` some. This page is rendered from
+[results.json](results.json). For each suite, that file also has the scenario, commit, Python version and seed, and
 further figures such as the causes of duplicates and the times to recover.
 """
 # The rows of the table: a guarantee, where it is tested, and the suites whose results are added up.
@@ -631,6 +636,23 @@ def _faults(totals: list[dict[str, Any]]) -> str:
     return "<br>".join(f"{count:,} {kind}" for kind, count in counts.items() if count) or "none"
 
 
+def _outcome(run: dict[str, Any]) -> str:
+    passed, failures = len(run["rounds"]), run.get("failures", [])
+    rounds = f"{passed} round{'' if passed == 1 else 's'}"
+    if not failures:
+        return f"passed {rounds}" if run["complete"] else f"interrupted after {rounds}"
+    last = failures[-1]
+    error = last["error"].replace("`", "'").replace("|", "/")
+    repeated = f". Repeated, it passed {rounds}" if passed >= last["round"] else ""
+    return f"**failed** in round {last['round']}: `{error}`{repeated}"
+
+
+def _remark(runs: list[dict[str, Any]]) -> str:
+    if any(run.get("failures") for run in runs):
+        return " (**failed**)"
+    return "" if all(run["complete"] for run in runs) else " (not complete)"
+
+
 def reliability(document: dict[str, Any]) -> str:
     suites, table = dict(document["suites"]), []
     for guarantee, places in GUARANTEES.items():
@@ -642,12 +664,17 @@ def reliability(document: dict[str, Any]) -> str:
                 for key in ("published", "lost", "duplicates")
             )
             head = "" if number else f"**{guarantee}**"
-            unfinished = "" if all(suites[name]["complete"] for name in names) else " (not complete)"
-            table.append(f"| {head} | {place}{unfinished} | {_faults(totals)} | {messages} | {lost} | {duplicates} |")
+            remark = _remark([suites[name] for name in names])
+            table.append(f"| {head} | {place}{remark} | {_faults(totals)} | {messages} | {lost} | {duplicates} |")
     listed = [name for places in GUARANTEES.values() for names in places.values() for name in names]
     if missing := sorted(suites.keys() - set(listed)):
         raise SystemExit(f"render_docs.py: add {', '.join(missing)} to GUARANTEES")
-    return RELIABILITY.format(table="\n".join(table))
+    runs = [
+        [f"`{name}`", run["date"], ", ".join(run.get("servers", ["not recorded"])) or "none started", _outcome(run)]
+        for name, run in sorted(suites.items())
+    ]
+    latest = markdown_table(["suite", "date", "servers", "result"], runs)
+    return RELIABILITY.format(table="\n".join(table), runs=latest)
 
 
 def pages() -> Iterator[tuple[Path, str]]:

@@ -1,27 +1,28 @@
 """``make soak``: every fault suite at its full size, in rounds, resumable; writes ``docs/reliability/results.json``.
 
-    python -m tests.faults.soak [--seed N] [--only SUITE] [--restart]
+    python -m tests.faults.soak [--seed N] [--only SUITE...] [--restart]
 
-A round that passed is written down at once, and not run again for the same commit. A round that fails ends the soak
-with what the oracle said, and its directory is kept.
+Each round is written down at once, with the versions of its servers. One that passed is not run again for the same
+commit. One that fails ends its suite, and its directory is kept. The other suites still run, and the exit code is 1.
+Several soaks may run at once.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import json
 import logging
-import platform
+import os
+import sqlite3
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+import traceback
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import asdict, dataclass
-from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import Any, Generic, TypeVar
@@ -52,6 +53,7 @@ from tests.faults.rebalances import Mode, rebalance_run
 from tests.faults.redis_faults import redis_run
 from tests.faults.shared import shared_run
 from tests.faults.shared_operators import operated_group
+from tests.faults.soak_results import Counts, Results, Run, summed
 from tests.faults.sqlite_faults import sqlite_run
 from tests.faults.wal import wal_run
 from tests.faults.wal_member import MODES
@@ -60,16 +62,14 @@ from tests.faults.wal_tables import tables_run
 from tests.own_tables.trials import try_everywhere
 from tests.rabbit.rabbit_kit import TRANSPORTS
 from tests.services import kafka, mysql, postgres, rabbit, redis
+from tests.services._homes import noting_versions
 from tests.services.kafka import OwnKafka
 from tests.services.postgres import OwnPostgres, Postgres
 from tests.services.rabbit import OwnRabbit
 
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "docs" / "reliability" / "results.json"
-Counts = dict[str, Any]
 Server = TypeVar("Server")
-WORST = ("seconds",)
-"""Counts of these names are not summed over the rounds: the largest counts."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,6 +82,7 @@ class Suite(Generic[Server]):
     rounds: int
     run: Callable[[Server, Path, int], Counts]
     server: Callable[[Path], AbstractContextManager[Server]]
+    uses_sqlite: bool = False
 
 
 def _postgres(directory: Path) -> AbstractContextManager[OwnPostgres]:
@@ -157,7 +158,7 @@ def _operations(server: OwnPostgres, directory: Path, seed: int) -> Counts:
     service = asyncio.run(service_run(server.facts.dsn, parts["service"], seed=seed, each=5, form=form))
     reload = asyncio.run(reload_run(server.facts.dsn, parts["reload"], seed=seed, each=5, form=form))
     faults = {**service.operations, **reload.operations}
-    checked = _summed([_checked(service.verdict), _checked(reload.verdict)])
+    checked = summed([_checked(service.verdict), _checked(reload.verdict)])
     return {"kills": faults.pop("kill"), "faults": faults, **checked}
 
 
@@ -263,7 +264,7 @@ def _own_faults(servers: Path, directory: Path, seed: int) -> Counts:
         return {"kills": faults.pop("killed"), "faults": faults, **judged}
 
     with ThreadPoolExecutor(len(SUBSCRIBERS) + 1) as threads:
-        return _summed(list(threads.map(part, [*SUBSCRIBERS, *(POISONED if seed % 5 == 4 else ())])))
+        return summed(list(threads.map(part, [*SUBSCRIBERS, *(POISONED if seed % 5 == 4 else ())])))
 
 
 def _in_order(server: OwnPostgres, directory: Path, seed: int) -> Counts:
@@ -386,6 +387,7 @@ SUITES: tuple[Suite[Any], ...] = (
         8,
         soak_round,
         combination_servers,
+        uses_sqlite=True,
     ),
     Suite(
         "postgres-lease-kills", "worker processes killed with SIGKILL while 20,000 messages flow", 10, _kills, _postgres
@@ -492,6 +494,7 @@ SUITES: tuple[Suite[Any], ...] = (
         4,
         _own_shapes,
         nullcontext,
+        uses_sqlite=True,
     ),
     Suite(
         "exactly-once-kafka",
@@ -562,6 +565,7 @@ SUITES: tuple[Suite[Any], ...] = (
         6,
         jobs_round,
         nullcontext,
+        uses_sqlite=True,
     ),
     Suite(
         "sqlite",
@@ -570,6 +574,7 @@ SUITES: tuple[Suite[Any], ...] = (
         4,
         lambda server, directory, seed: asyncio.run(sqlite_run(directory, seed, kills=50, waves=100)),
         nullcontext,
+        uses_sqlite=True,
     ),
     Suite(
         "mysql",
@@ -599,69 +604,50 @@ def _commit() -> str:
     return git("log", "-1", "--format=%H", "--", ".", ":!docs/reliability") + ("+changes" if changed else "")
 
 
-def _read() -> dict[str, Any]:
-    if RESULTS.exists():
-        document: dict[str, Any] = json.loads(RESULTS.read_text())
-        return document
-    return {"schema": 1, "suites": {}}
-
-
-def _write(document: dict[str, Any]) -> None:
-    RESULTS.parent.mkdir(parents=True, exist_ok=True)
-    RESULTS.write_text(json.dumps(document, indent=2, sort_keys=True) + "\n")
-
-
-def _summed(rounds: list[Counts]) -> Counts:
-    total: Counts = {}
-    for counts in rounds:
-        for name, value in counts.items():
-            if name in WORST:
-                known = total.setdefault(name, {})
-                total[name] = {each: max(known.get(each, 0.0), most) for each, most in value.items()}
-            elif isinstance(value, dict):
-                total[name] = _summed([total.get(name, {}), value])
-            else:
-                total[name] = total.get(name, 0) + value
-    return total
-
-
-def _run_suite(suite: Suite[Any], document: dict[str, Any], commit: str, seed: int, restart: bool) -> None:
-    known = document["suites"].get(suite.name, {})
-    rounds: list[Counts] = known.get("rounds", [])
-    if restart or known.get("commit") != commit or known.get("seed") != seed:
-        rounds = []
-    for number in range(len(rounds), suite.rounds):
-        began = time.monotonic()
+def run_suite(suite: Suite[Any], results: Results, commit: str, seed: int, restart: bool) -> bool:
+    """Run the rounds that have not passed yet, up to the first that fails. Return whether all have passed."""
+    run = Run(suite.what, commit, seed, suite.rounds)
+    if not restart:
+        run.resume(results.latest(suite.name))
+    if suite.uses_sqlite:
+        run.servers.add(f"SQLite {sqlite3.sqlite_version}")
+    for number in range(len(run.rounds), suite.rounds):
+        began, title = time.monotonic(), f"{suite.name} {number + 1}/{suite.rounds}"
         directory = Path(tempfile.mkdtemp(prefix=f"streamfw-soak-{suite.name}-{number}-"))
-        with suite.server(postgres.run_directory(f"soak-{suite.name}")) as server:
-            counts = suite.run(server, directory, seed * 1000 + number)
-        rounds.append(counts)
-        print(f"{suite.name} {number + 1}/{suite.rounds}: {counts} in {time.monotonic() - began:.0f} s", flush=True)
-        document = _read()  # other suites may run beside this one
-        document["suites"][suite.name] = {
-            "what": suite.what,
-            "commit": commit,
-            "seed": seed,
-            "complete": len(rounds) == suite.rounds,
-            "date": datetime.now(UTC).date().isoformat(),
-            "python": platform.python_version(),
-            "rounds": rounds,
-            "total": _summed(rounds),
-        }
-        _write(document)
+        with noting_versions() as versions:
+            try:
+                with suite.server(postgres.run_directory(f"soak-{suite.name}-{os.getpid()}")) as server:
+                    counts = suite.run(server, directory, seed * 1000 + number)
+            except KeyboardInterrupt:
+                raise
+            except BaseException as error:  # pytest's failures and a cancellation are no `Exception`
+                traceback.print_exc()
+                print(f"{title} FAILED; its files are in {directory}", flush=True)
+                run.failed(error)
+            else:
+                print(f"{title}: {counts} in {time.monotonic() - began:.0f} s", flush=True)
+                run.rounds.append(counts)
+        run.servers |= versions
+        results.store(suite.name, run)
+        if len(run.rounds) == number:
+            return False
+    return True
 
 
-def main() -> int:
+def main(words: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    suites = {suite.name: suite for suite in SUITES}
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--only", choices=[suite.name for suite in SUITES])
+    parser.add_argument("--only", choices=suites, nargs="+", action="extend", help="these suites, in this order")
     parser.add_argument("--restart", action="store_true", help="forget the rounds that passed")
-    arguments = parser.parse_args()
-    document, commit = _read(), _commit()
-    for suite in SUITES:
-        if arguments.only in (None, suite.name):
-            _run_suite(suite, document, commit, arguments.seed, arguments.restart)
-    return 0
+    arguments = parser.parse_args(words)
+    results, commit, failed = Results(RESULTS), _commit(), []
+    for name in dict.fromkeys(arguments.only or suites):
+        if not run_suite(suites[name], results, commit, arguments.seed, arguments.restart):
+            failed.append(name)
+    if failed:
+        print(f"failed: {', '.join(failed)}", file=sys.stderr)
+    return int(bool(failed))
 
 
 if __name__ == "__main__":

@@ -22,6 +22,7 @@ __all__ = [
     "free_port",
     "is_free",
     "keep_files_in_memory",
+    "noting_versions",
     "register",
     "remembered",
     "run_directory",
@@ -29,6 +30,7 @@ __all__ = [
 ]
 
 _reserved: list[int] = []  # file descriptors; see `_reserve`
+_noted: list[set[str]] = []  # see `noting_versions`
 
 
 class Service(ABC):
@@ -47,6 +49,10 @@ class Service(ABC):
     def _stop(self) -> Steps:
         yield from self._end()
         shutil.rmtree(self.home, ignore_errors=True)
+
+    @abstractmethod
+    def version(self) -> str:
+        """Return the name and version of the running server, such as "Postgres 18.1"."""
 
     @abstractmethod
     def _start(self) -> Steps:
@@ -132,6 +138,8 @@ def running(service: AnyService) -> Iterator[AnyService]:
     """Use the server: started unless it runs, stopped and removed if nobody else uses it at the end."""
     try:
         run(service.join())
+        for versions in _noted:
+            versions.add(service.version())
         yield service
     finally:
         run(service.leave())
@@ -139,6 +147,16 @@ def running(service: AnyService) -> Iterator[AnyService]:
             service.home.parent.rmdir()
         except OSError:
             pass  # others of this run
+
+
+@contextmanager
+def noting_versions() -> Iterator[set[str]]:
+    """Collect the versions of the servers that this process starts or joins meanwhile, in any thread."""
+    _noted.append(set())
+    try:
+        yield _noted[-1]
+    finally:
+        _noted.pop()
 
 
 # ---------------------------------------------------------------------- small things

@@ -6,6 +6,7 @@ import asyncio
 import base64
 import json
 import os
+import re
 import secrets
 import shutil
 import socket
@@ -209,6 +210,13 @@ class Cluster(Service):
     def _end(self) -> Steps:
         left = [Node(0, pid.parent) for pid in self.home.glob("node*/pid")]
         yield from nodes.ending(left, patience=0.0)  # nothing of it is kept
+
+    def version(self) -> str:
+        """Kafka's protocol does not tell the release, so read it from the server's archive that the node has open."""
+        process = self.nodes[0].process()
+        assert process is not None, "the server was not started"
+        archives = (re.search(r"/kafka_[\d.]+-([^/]+)\.jar$", file.path) for file in process.open_files())
+        return "Kafka " + next(found[1] for found in archives if found)
 
     def facts(self) -> Kafka:
         def listener(name: str) -> str:

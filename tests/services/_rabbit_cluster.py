@@ -46,6 +46,9 @@ class RabbitCluster(Service):
             evaluate(node.home, _JOIN.replace("FIRST", first.name), timeout=60.0)
         (self.home / "ready").touch()
 
+    def version(self) -> str:
+        return self.nodes[0].version()
+
     def _end(self) -> Steps:
         for node in self.nodes:
             yield from node.ending()

@@ -29,7 +29,7 @@ from ._certificates import make_certificates
 from ._children import ServerProcess, running_children
 from ._homes import free_port, is_free, remembered
 from ._rabbit_control import SCRIPT, SOCKET, RabbitServerError, evaluate
-from ._rabbit_root import command, programs
+from ._rabbit_root import command, programs, search_path
 
 __all__ = ["USER", "Node", "Ports"]
 
@@ -150,7 +150,7 @@ class Node:
         home, ports = self.home, self.ports
         local = "-kernel inet_dist_use_interface {127,0,0,1}"
         return {
-            "PATH": os.environ.get("PATH", os.defpath),
+            "PATH": search_path(),
             "LANG": "C.UTF-8",
             "HOME": str(home),
             "ERL_EPMD_PORT": str(ports.epmd),
@@ -193,6 +193,10 @@ class Node:
         if missing := {self.ports.amqp, self.ports.tls, self.ports.stream} - self._listening():
             # Of TLS it only logs that.
             raise RabbitServerError(f"RabbitMQ does not listen on {sorted(missing)}:\n{self.said()}")
+
+    def version(self) -> str:
+        """Return the name and version that the running node reports."""
+        return "RabbitMQ " + evaluate(self.home, "rabbit_misc:version()").strip('"')
 
     def _listening(self) -> set[int]:
         process = self.process()

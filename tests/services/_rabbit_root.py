@@ -14,7 +14,7 @@ from pathlib import Path
 
 from ._rabbit_control import RabbitServerError
 
-__all__ = ["ROOT", "command", "programs"]
+__all__ = ["ROOT", "command", "programs", "search_path"]
 
 ROOT = "TEST_RABBITMQ_ROOT"
 """The environment variable."""
@@ -56,9 +56,19 @@ def _of_this_system() -> Path:
             f"the tests need RabbitMQ, and {directory} lacks {', '.join(missing)}: apt-get install rabbitmq-server "
             "(or set TEST_RABBITMQ_PROGRAMS to the directory of its programs)"
         )
-    if shutil.which("erl") is None:
+    if shutil.which("erl", path=search_path()) is None:
         raise RabbitServerError("the tests need Erlang for RabbitMQ, and no erl is on the PATH: apt-get install erlang")
-    return directory
+    return directory.absolute()  # the node has another working directory
+
+
+def search_path() -> str:
+    """The node's ``PATH``. A conda environment has its own Erlang, and RabbitMQ in ``lib/rabbitmq/sbin``."""
+    inherited = os.environ.get("PATH", os.defpath)
+    if chosen := os.environ.get("TEST_RABBITMQ_PROGRAMS"):
+        beside = (Path(chosen) / "../../../bin").resolve()
+        if (beside / "erl").exists():
+            return f"{beside}{os.pathsep}{inherited}"
+    return inherited
 
 
 def command(home: Path, arguments: Sequence[str]) -> list[str]:

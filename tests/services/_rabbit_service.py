@@ -149,6 +149,9 @@ class RabbitService(Service):
     def _end(self) -> Steps:
         yield from self.node.ending()  # nothing of it is kept
 
+    def version(self) -> str:
+        return self.node.version()
+
     def facts(self) -> Rabbit:
         ports = self.node.ports
         return Rabbit(

@@ -135,6 +135,10 @@ class _Service(Service):
             ca=self.home / "ca.crt",
         )
 
+    def version(self) -> str:
+        [(said,)] = self.facts().sql("select version()")
+        return f"{'MariaDB' if 'MariaDB' in said else 'MySQL'} {said.partition('-')[0]}"
+
     def process(self) -> psutil.Process | None:
         with suppress(OSError, ValueError, psutil.Error):
             process = psutil.Process(int((self.home / "pid").read_text()))

@@ -238,6 +238,17 @@ class _Service(Service):
             _signal_all(server, signal.SIGCONT)
             yield from server.stopping()
 
+    def version(self) -> str:
+        async def ask() -> str:
+            connection = await self.facts().connect()
+            try:
+                return connection.get_settings().server_version.split()[0]
+            finally:
+                await connection.close()
+
+        with start_blocking_portal() as portal:
+            return f"Postgres {portal.call(ask)}"
+
     def facts(self) -> Postgres:
         server = self.server
         return Postgres(

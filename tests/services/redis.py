@@ -51,6 +51,11 @@ class Redis(Service):
         """A client that is independent of streamfw."""
         return redis.Redis("127.0.0.1", self.port, password=self.password, protocol=2, retry=Retry(NoBackoff(), 0))
 
+    def version(self) -> str:
+        with self.client() as client:
+            said = client.info("server")
+        return f"Valkey {said['valkey_version']}" if "valkey_version" in said else f"Redis {said['redis_version']}"
+
     def start(self) -> None:
         """Start it, on the same port and data as before. It may still be loading them afterwards."""
         for _ in range(5):  # another process may take a free port first
