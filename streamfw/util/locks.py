@@ -1,0 +1,23 @@
+"""A lock for setup that happens at first use, in whichever thread or process that is."""
+
+from __future__ import annotations
+
+import os
+import threading
+
+__all__ = ["SetupLock"]
+
+
+class SetupLock:
+    """A reentrant lock: ``with lock.here():``. A forked child has its own, because the thread that held the parent's
+    does not exist there. It is made at first use, so after gevent's patch."""
+
+    def __init__(self) -> None:
+        self._by_process: dict[int, threading.RLock] = {}
+
+    def here(self) -> threading.RLock:
+        """Return the lock of this process."""
+        return self._by_process.setdefault(os.getpid(), threading.RLock())
+
+    def __reduce__(self) -> tuple[type[SetupLock], tuple[()]]:
+        return SetupLock, ()  # its owner can still be copied
