@@ -323,6 +323,18 @@ class Connection(ABC):
         connections on the server. Raises `BrokerError`. The default has nothing to check."""
         return ()
 
+    async def create_group(self, subscription: Subscription, among: Sequence[Subscription]) -> str | None:
+        """Register a group as `open` does, but take no message and disturb no running member. A group that exists stays
+        as it is. Return None, or why nothing can be registered. Raises `BrokerError`.
+
+        `among`: all subscriptions of the app to this broker, also this one. Those of one name become its first groups
+        together, as in `expect`. The default opens a source and closes it without a fetch.
+        """
+        await self.expect([one for one in among if one.name == subscription.name])
+        source = await self.open(subscription)
+        await to_its_end(source.close())
+        return None
+
     @abstractmethod
     async def check(self) -> Health:
         """Ask the server. An unreachable server is an unhealthy answer, not an error."""

@@ -69,6 +69,16 @@ class KafkaConnection(Administration, Details, Retrying, SharedTopics, Connectio
             raise
         return source
 
+    async def create_group(self, subscription: Subscription, among: Sequence[Subscription]) -> str | None:
+        """See `Connection.create_group`."""
+        self.check_open()
+        if mistakes := list(subscription_mistakes(subscription)):
+            raise BrokerRefused(f"{subscription!r}: {'; '.join(mistakes)}")
+        if isinstance(subscription.source, Shared):
+            await self.create_shared(subscription)
+            return None
+        return await GroupJoiner(subscription, self.settings, self.cluster, self.publisher.publish).create_group()
+
     def _source_of(self, subscription: Subscription) -> KafkaSource | ReplySource:
         if _is_inbox(subscription.name, subscription.group):
             return ReplySource(self.cluster)

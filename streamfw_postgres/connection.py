@@ -282,6 +282,25 @@ class PostgresConnection(
         async with self._opening:
             return await self._log.open(subscription)
 
+    async def create_group(self, subscription: Subscription, among: Sequence[Subscription]) -> str | None:
+        """See `Connection.create_group`."""
+        self.check_open()
+        source = subscription.source
+        if isinstance(source, LogSource):
+            async with self._opening:
+                await self._log.create_slots(subscription, among)
+            return None
+        if isinstance(source, QueueTable):
+            await self.own_tables.rows(subscription, source)  # the table is the queue, so it is only checked
+            return None
+        siblings = [one for one in among if one.name == subscription.name]
+        await register_siblings(self.shared("registering groups", _COPYING), self.settings.schema, siblings)
+        if isinstance(source, Shared):
+            await self.create_shared(subscription)
+        else:
+            await self._subscribe(subscription)
+        return None
+
     def _check(self, subscription: Subscription) -> None:
         self.check_open()
         if mistakes := subscription_mistakes(subscription, self.settings) + self._too_few(subscription):

@@ -84,6 +84,22 @@ class RabbitConnection(Administration, Retrying, Connection):
             self.publisher.keeper.keep(dead)
         return source
 
+    async def create_group(self, subscription: Subscription, among: Sequence[Subscription]) -> str | None:
+        """See `Connection.create_group`. A queue is declared without a consumer, which would get messages."""
+        self._check_open()
+        if isinstance(subscription.source, Stream):  # reading it takes nothing away, and stores the first offset
+            return await super().create_group(subscription, among)
+        if mistakes := list(subscription_mistakes(subscription, self.settings)):
+            raise BrokerRefused(f"{subscription!r}: {'; '.join(mistakes)}")
+        plan = topology.plan_of(subscription, self.settings)
+        if plan.source.exclusive or plan.source.auto_delete:
+            return "its queue exists only while its subscriber runs"
+        if plan.declare == "off":
+            return "declare='off' leaves its queue to the server's operator"
+        connection = await self.consuming.connected(self.settings.connect_timeout)
+        await topology.declare(self.consuming, plan, connection.server_version)
+        return None
+
     def _source(self, subscription: Subscription) -> RabbitSource | StreamSource:
         if isinstance(subscription.source, Stream):
             return StreamSource(subscription, subscription.source, self.settings, self.consuming, self.publisher)

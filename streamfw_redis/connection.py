@@ -16,11 +16,11 @@ from .admin.dead_letters import RedisDeadLetters
 from .admin.server import data_warnings, require_usable
 from .client import Client, Script
 from .consume.channel import Channel, ChannelSource
-from .consume.scripts import FIRST_GROUPS
+from .consume.scripts import CREATE_GROUP, FIRST_GROUPS
 from .consume.source import StreamSource
 from .consume.standby import Standby
 from .consume.watcher import Watcher
-from .layout import UNTRIMMED, name_mistake, raw
+from .layout import UNTRIMMED, name_mistake, raw, script_keys
 from .publish.publisher import Publisher
 from .settings import Settings
 
@@ -66,6 +66,12 @@ class RedisConnection(Administration, Retrying, Connection):
     async def expect(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
         """Create the groups of a new name together, so that each gets the earlier messages. Warn of settings that lose
         messages, unless the app only listens to channels."""
+        await self._create_first_groups(subscriptions)
+        if subscriptions and all(isinstance(one.source, Channel) for one in subscriptions):
+            return ()
+        return await data_warnings(self._client)
+
+    async def _create_first_groups(self, subscriptions: Sequence[Subscription]) -> None:
         groups: dict[str, set[bytes]] = {}
         for one in subscriptions:
             if one.source is None and not one.elsewhere:
@@ -73,9 +79,22 @@ class RedisConnection(Administration, Retrying, Connection):
         for name, some in groups.items():
             if len(some) > 1:
                 await self._client.run(FIRST_GROUPS, (raw(name), UNTRIMMED + raw(name)), 0, *some)
-        if subscriptions and all(isinstance(one.source, Channel) for one in subscriptions):
-            return ()
-        return await data_warnings(self._client)
+
+    async def create_group(self, subscription: Subscription, among: Sequence[Subscription]) -> str | None:
+        """See `Connection.create_group`."""
+        self._client.check_open()
+        for mistake in subscription_mistakes(subscription):
+            raise BrokerRefused(mistake)
+        if isinstance(subscription.source, Channel):
+            return "a channel stores nothing"
+        name, group = subscription.name, subscription.group
+        await self._create_first_groups([one for one in among if one.name == name])
+        if await self._client.run(CREATE_GROUP, script_keys(name, group), raw(group), ""):
+            raise BrokerRefused(
+                f"{name!r} is a channel at {self._client.server}, so it has no groups: subscribe to Channel({name!r}), "
+                "or remove the channel with `streamfw forget`"
+            )
+        return None
 
     async def open(self, subscription: Subscription) -> Source:
         """See `Connection.open`."""

@@ -51,6 +51,7 @@ from streamfw.scheduling.store import ScheduleStore
 from streamfw.util.functions import location_of, name_of
 
 from .forgotten import Handlers, second_copy
+from .groups import Group, create_groups
 from .run import AppRun, subscribers_named
 from .snapshot import snapshot_of
 
@@ -433,6 +434,16 @@ class App:
         return self._connection(broker)
 
     # -- running
+
+    async def create_groups(self) -> list[Group]:
+        """Create all groups of the app on its brokers, so that each collects its messages until a worker starts.
+
+        The app need not run. Nothing is handled or claimed, and no lifespan, schedule or relay runs. Groups that exist
+        stay as they are. Subscribers that the setting `only` leaves out are included, and disabled ones are not.
+
+        Return one result per subscriber. Raises what `build` raises, and `BrokerError`.
+        """
+        return await create_groups(self.build(), {} if self._current is None else self._current.connections)
 
     @asynccontextmanager
     async def running(

@@ -18,7 +18,7 @@ from streamfw.brokerkit.backoff import backoff
 from streamfw.brokerkit.cancellation import to_its_end
 from streamfw.brokerkit.option_errors import near, no_broker
 from streamfw.brokerkit.solo import Solo
-from streamfw.build.built import Built, BuiltSubscriber, subscriptions_at
+from streamfw.build.built import Built, BuiltSubscriber, LeftOut, subscriptions_at
 from streamfw.component import RunningApp
 from streamfw.config.settings import Settings
 from streamfw.errors import BrokerError, BrokerUnavailable, BuildError, ConfigError, NotRunning, Unsupported
@@ -34,6 +34,7 @@ from streamfw.runtime.watchdog import Watchdog
 from streamfw.util.printable import error_text
 
 from .backlogs import Backlogs
+from .groups import create_group
 
 __all__ = ["AppRun", "subscribers_named"]
 
@@ -272,9 +273,28 @@ class AppRun:
         logger.info("%s runs with %s on %s", self._settings.name, subscribers, on, extra=facts)
 
     async def _expect(self, name: str) -> None:
-        expecting = partial(self.connections[name].expect, subscriptions_at(name, self._built.subscribers))
-        for warning in await self._patiently(f"broker {name!r}", expecting):
+        own = subscriptions_at(name, self._built.subscribers)
+        names = {one.name for one in own}
+        others = [one for one in self._built.left_out if one.broker == name and one.unusable is None]
+        if not self._settings.only or self._on_connect is not None:  # it only publishes, or it is a test
+            others = []
+        # Before `expect`, which would give the messages that were kept for the first groups to this process alone.
+        await self._create_groups([one for one in others if one.subscription.name in names])
+        for warning in await self._patiently(f"broker {name!r}", partial(self.connections[name].expect, own)):
             logger.warning("broker %r: %s", name, warning)
+        await self._create_groups([one for one in others if one.subscription.name not in names])
+
+    async def _create_groups(self, others: list[LeftOut]) -> None:
+        """Create the groups of subscribers that run in other processes. This one may lack the rights for them."""
+        for one in others:
+            what = f"creating group {one.subscription.group!r} of {one.subscription.name!r}"
+            try:
+                await self._patiently(what, partial(create_group, self._built, one, self.connections[one.broker]))
+            except BrokerError as error:
+                if error.transient:
+                    raise
+                text = "%s: %s; a new group misses messages until its worker or `streamfw create-groups` runs"
+                logger.warning(text, what, error)
 
     async def _join(self, name: str) -> None:
         """Start the subscribers of a broker that was away at the start."""

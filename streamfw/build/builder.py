@@ -40,7 +40,7 @@ from streamfw.unique import UniqueMessages
 from streamfw.util.functions import location_of, name_of, place_of
 
 from .brokers import make_brokers, memory_warning, warning_once
-from .built import AppDeclaration, Built, BuiltSubscriber, subscriptions_at
+from .built import AppDeclaration, Built, BuiltSubscriber, LeftOut, subscriptions_at
 from .components import (
     component_mistakes,
     components_among,
@@ -171,6 +171,7 @@ class Builder:
             warnings=self._warnings,
             store=self._store.name,
             schedules=[self._schedule(d, d.source) for d in declared if isinstance(d.source, Schedule)],
+            left_out=list(self._left_out(declared, enabled)),
         )
 
     def _store_name(self) -> str | None:
@@ -216,6 +217,21 @@ class Builder:
                 self._errors.append(ConfigError("only", f"no handler has the name {name!r}{near(name, names)}"))
         relays = self._internal if self._store.name is not None else ()  # the code need not know of them
         return [d for d in declared if _handler_name(d) in wanted or d.handler in relays]
+
+    def _left_out(self, declared: Sequence[Declaration], enabled: Sequence[Declaration]) -> Iterator[LeftOut]:
+        """Yield the subscribers that do not run in this process. Their mistakes do not keep the others from running."""
+        for one in declared:
+            d = _overridden(one, self._overrides(one))
+            if any(one is each for each in enabled) or option_mistakes(d) or d.broker not in self._brokers:
+                continue
+            if isinstance(d.source, Schedule):
+                d = msgspec.structs.replace(d, source=self._schedule(d, d.source).name)
+            # Groups are the same with and without transactions, which may belong to the store.
+            subscription = self._subscription(msgspec.structs.replace(d, transactional=False, commit=None), None)
+            unusable = "; ".join(self._brokers[d.broker].mistakes(subscription)) or None
+            if not self._overrides(d).enabled:
+                unusable = f"the configuration disables {_handler_name(d)}"
+            yield LeftOut(d.broker, subscription, unusable)
 
     def _check_components(
         self, declared: Sequence[Declaration], subscribers: Sequence[BuiltSubscriber]

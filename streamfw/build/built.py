@@ -28,7 +28,7 @@ from streamfw.util.functions import name_of
 
 from .signature import Compiled
 
-__all__ = ["AppDeclaration", "Built", "BuiltSubscriber", "subscriptions_at"]
+__all__ = ["AppDeclaration", "Built", "BuiltSubscriber", "LeftOut", "subscriptions_at"]
 
 
 class AppDeclaration(msgspec.Struct, kw_only=True):
@@ -89,6 +89,15 @@ class BuiltSubscriber(msgspec.Struct, kw_only=True):
         return source
 
 
+class LeftOut(msgspec.Struct, frozen=True):
+    """A subscriber that does not run in this process. `unusable`: why its group must not be created. None: only the
+    setting `only` leaves it out."""
+
+    broker: str
+    subscription: Subscription
+    unusable: str | None = None
+
+
 class Built(msgspec.Struct, kw_only=True):
     """A built app. `origins`: see `AppDeclaration`. `warnings`: likely mistakes that do not keep it from running.
     `store`: the name of its store. `schedules`: also those that run in other processes."""
@@ -104,6 +113,7 @@ class Built(msgspec.Struct, kw_only=True):
     warnings: list[str] = []
     store: str | None = None
     schedules: list[Scheduled] = []
+    left_out: list[LeftOut] = []
 
     def schedule(self, wanted: str | Callable[..., Any]) -> Scheduled:
         """Return the schedule of a function, or with a name. Raises `ValueError` unless there is exactly one."""

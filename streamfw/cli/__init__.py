@@ -2,6 +2,8 @@
 
     streamfw run MODULE:APP          run an app, in one process or several, or with --reload
     streamfw check MODULE:APP        build an app and show its subscribers and guarantees
+    streamfw create-groups MODULE:APP
+                                     create an app's groups on its brokers, without running it
     streamfw status                  what waits at each name, and for whom
     streamfw publish NAME BODY       publish a message
     streamfw peek NAME               show waiting messages

@@ -18,13 +18,26 @@ from .typer_help import Program
 __all__ = ["make_program"]
 
 _GROUP: Final = "streamfw.commands"
-_FUNCTIONS: Final = ("run", "check", "status", "publish", "fire", "peek", "forget", "dashboard", "asyncapi", "alerts")
-_OWN: Final = {name: name for name in _FUNCTIONS} | {"dlq": "commands", "jobs": "commands"}
+_FUNCTIONS: Final = (
+    "run",
+    "check",
+    "create_groups",
+    "status",
+    "publish",
+    "fire",
+    "peek",
+    "forget",
+    "dashboard",
+    "asyncapi",
+    "alerts",
+)
+_OWN: Final = {name.replace("_", "-"): f"{name}:{name}" for name in _FUNCTIONS}
+_OWN.update({"dlq": "dlq:commands", "jobs": "jobs:commands"})
 
 
 def make_program(only: str | None = None) -> typer.Typer:
     """Return the program with `only` one command, which starts faster, or with all if there is none of this name."""
-    points = {name: EntryPoint(name, f"{__package__}.{name}:{target}", _GROUP) for name, target in _OWN.items()}
+    points = {name: EntryPoint(name, f"{__package__}.{target}", _GROUP) for name, target in _OWN.items()}
     if only not in points:
         points |= {point.name: point for point in entry_points(group=_GROUP) if point.name not in _OWN}
     program = Program(name="streamfw", no_args_is_help=True)

@@ -13,6 +13,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
 from functools import cached_property, partial
 from typing import Final, cast
 
@@ -25,7 +26,7 @@ from streamfw.errors import BrokerError, LeaseLost, SettleError, Unsupported
 from streamfw.message import Outgoing, dead_letter_headers
 from streamfw.outcome import ACK, Ack, DeadLetter, Drop, Release, Retry
 
-from .contracts import Logs, SharedDelivery
+from .contracts import JournalStore, Logs, SharedDelivery
 from .leases import VOID, Leases
 from .options import Shared
 from .presence import Presence
@@ -58,6 +59,13 @@ class SharedSources(Logs, Connection):
             await source.close()
             raise
         return source
+
+    async def create_shared(self, subscription: Subscription) -> None:
+        """Create the journal of a `Shared` with its first position, without becoming a member of the group."""
+        shared = cast(Shared, subscription.source)
+        async with shared.connect_store() if shared.store else nullcontext(JournalStore.of(self)) as store:
+            reader = await Reader.open(await self.open_log(shared.log, subscription), store, subscription.group)
+            await reader.close()
 
     async def close_shared(self) -> None:
         """Close all of them."""

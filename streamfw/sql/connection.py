@@ -136,6 +136,17 @@ class SqlConnection(
             await self.database.write(partial(self.standard.register_all, name=name, groups=groups))
         return ()
 
+    async def create_group(self, subscription: Subscription, among: Sequence[Subscription]) -> str | None:
+        """See `Connection.create_group`."""
+        for mistake in name_mistakes(self.standard, subscription):
+            raise BrokerRefused(f"{subscription!r}: {mistake}")
+        if isinstance(subscription.source, QueueTable):
+            await self.layout_of(subscription)  # the table is the queue, so it is only checked
+            return None
+        await self.expect([one for one in among if one.name == subscription.name])
+        await self.database.write(partial(self._register, subscription=subscription))
+        return None
+
     async def open(self, subscription: Subscription) -> Source:
         """See `Connection.open`."""
         self.check_open()

@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from hashlib import sha256
 
 from aiokafka import TopicPartition
-from aiokafka.errors import KafkaError
+from aiokafka.errors import KafkaError, RebalanceInProgressError, UnknownMemberIdError
 
 from streamfw.broker import Position, Subscription
 from streamfw.brokerkit.cancellation import to_its_end
@@ -107,6 +107,34 @@ class GroupJoiner:
             await to_its_end(self._give_up(consumer))
             raise
         return membership
+
+    async def create_group(self) -> str | None:
+        """Check the topics and commit the first offsets, without joining, which would pause the members. See
+        `Connection.create_group`."""
+        await self._check_topics()
+        await self._look_around()
+        group = self.subscription.group
+        if any(map(self._reads, await read_mirrors(self.cluster, group))):
+            return None  # it continues where the shared group of this name was
+        new = await self._uncommitted()
+        if not new:
+            return None
+        offsets = await self._first(new)
+        try:
+            await self.cluster.commit(group, {tp: (offset, "") for tp, offset in offsets.items()})
+        except BrokerError as error:
+            if not isinstance(error.__cause__, UnknownMemberIdError | RebalanceInProgressError):
+                raise
+            if self.topic.start != EARLIEST and await self._uncommitted():
+                return "the group has members, so Kafka stores no position for it until this subscriber starts"
+        return None
+
+    async def _uncommitted(self) -> set[TopicPartition]:
+        names = self._names() if self.topic.pattern is None else await self._matching()
+        there = {TopicPartition(name, n) for name in names for n in await self.cluster.partitions(name, fresh=True)}
+        if self.topic.partitions is not None:
+            there = {tp for tp in there if tp.partition in self.topic.partitions}
+        return there.difference(await self.cluster.committed(self.subscription.group, there))
 
     async def _give_up(self, consumer: GroupConsumer) -> None:
         """Close everything that a failed join has opened."""

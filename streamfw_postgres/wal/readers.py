@@ -22,7 +22,7 @@ from .fan_out import hazards
 from .reader import LogReader
 from .routes import Routes
 from .rows import RowDecoder
-from .setup import LogServer, Needs, create, needs_of, plans_of
+from .setup import LogServer, Needs, SlotPlan, create, needs_of, plans_of
 from .shards import Share
 from .source import WalSource
 from .table_copies import COPIES
@@ -66,6 +66,11 @@ class _Host(Protocol):
         """Check the tables of a feature."""
 
 
+def _plans_for(wal: LogSource, group: str, sources: Sequence[tuple[LogSource, str]]) -> list[SlotPlan]:
+    """Return the plans of the slots from which a group reads `wal`, one per shard."""
+    return [plan for plan in plans_of(sources) if wal in plan.sources and plan.slot == wal.slot_of(group, plan.shard)]
+
+
 class LogReaders:
     """Opens sources for the changes of tables. `decoders`: those of the handlers, by name and group."""
 
@@ -101,21 +106,12 @@ class LogReaders:
             self._expected.append((wal, subscription.group))
         for text in hazards(subscription, wal):
             log.warning("%r: %s", subscription, text)
-        plans = [
-            plan
-            for plan in plans_of(self._expected)
-            if wal in plan.sources and plan.slot == wal.slot_of(subscription.group, plan.shard)
-        ]
+        plans = _plans_for(wal, subscription.group, self._expected)
         if self._role is None:
             self._role = self._host.dedicated("looking after the log")
         server = self.server(self._role)
         for needs in await needs_of(server, [plan for plan in plans if plan.slot not in self._readers]):
-            self._check(needs)
-            if any(table.snapshot for table in needs.plan.tables):
-                await self._host.require(COPIES)
-            with suppress(BrokerError):  # the record warns that it is not stored
-                await self._host.require(SLOTS)
-            record = await create(server, needs)
+            record = await self._create(server, needs)
             self._readers[needs.plan.slot] = self._reader(server, needs, wal.slot_of(subscription.group), record)
         readers = [self._readers[plan.slot] for plan in plans]
         decoder = self._decoders.get((subscription.name, subscription.group))
@@ -124,6 +120,30 @@ class LogReaders:
         for reader, feed in zip(readers, source.feeds, strict=True):
             reader.attach(feed)
         return source
+
+    async def create_slots(self, subscription: Subscription, among: Sequence[Subscription]) -> None:
+        """Create the publication and the slots of a subscription, and read nothing. Slots that this process reads are
+        left to `open`. Raises `BrokerError`."""
+        wal = subscription.source
+        assert isinstance(wal, LogSource)
+        read_here = {plan.slot for plan in plans_of(self._expected)}
+        sources = [(one.source, one.group) for one in among if isinstance(one.source, LogSource)]
+        plans = [plan for plan in _plans_for(wal, subscription.group, sources) if plan.slot not in read_here]
+        role = self._host.dedicated("looking after the log")
+        try:
+            server = self.server(role)
+            for needs in await needs_of(server, plans):
+                await self._create(server, needs)
+        finally:
+            await self._host.leave(role)
+
+    async def _create(self, server: LogServer, needs: Needs) -> Continuity:
+        self._check(needs)
+        if any(table.snapshot for table in needs.plan.tables):
+            await self._host.require(COPIES)
+        with suppress(BrokerError):  # the record warns that it is not stored
+            await self._host.require(SLOTS)
+        return await create(server, needs)
 
     def _check(self, needs: Needs) -> None:
         """Raise `BrokerRefused` if something is missing that a start must not create."""

@@ -92,27 +92,45 @@ if ARGV[1] == '1' then call('SET', KEYS[2], 1, 'EX', 300) end
 """
 )
 
+# Creates the group in one of its streams, unless it is there. `existed`: the server has lost it.
+_CREATE_LUA: Final = """
+local function create(stream, existed)
+  if group_of(stream, group) then return end
+  if existed or #groups_of(stream) == 0 or recently_lost(stream) then
+    call('XGROUP', 'CREATE', stream, group, '0', 'MKSTREAM')
+    if existed and stream == STREAM then call('SET', UNTRIMMED, 1, 'EX', 300) end
+  else
+    local info, added = call('XINFO', 'STREAM', stream)
+    for at = 1, #info, 2 do if info[at] == 'entries-added' then added = info[at + 1] end end
+    call('XGROUP', 'CREATE', stream, group, '$', 'ENTRIESREAD', added)
+  end
+end
+"""
+
+# Registers the group without a consumer.
+CREATE_GROUP: Final = Script(
+    GROUP_LUA
+    + _CREATE_LUA
+    + """
+if call('SISMEMBER', CHANNELS, STREAM) == 1 then return 'channel' end
+for _, stream in ipairs(streams) do create(stream, false) end
+call('SADD', NAMES, STREAM)
+"""
+)
+
 # Registers the group and the consumer, and releases the consumer's entries except those given. Arguments: epoch, lease,
 # time of presence, whether the group has existed before, whether the entries count as expired, ids. A new group starts
 # at the beginning while the server's loss of the groups is recent, because it may be one of them.
 JOIN: Final = Script(
     GROUP_LUA
+    + _CREATE_LUA
     + """
 if call('SISMEMBER', CHANNELS, STREAM) == 1 then return 'channel' end
 if (member(me) or 0) > tonumber(ARGV[3]) then return end
 local kept = {}
 for i = 8, #ARGV do kept[ARGV[i]] = true end
 for _, stream in ipairs(streams) do
-  if not group_of(stream, group) then
-    if ARGV[6] == '1' or #groups_of(stream) == 0 or recently_lost(stream) then
-      call('XGROUP', 'CREATE', stream, group, '0', 'MKSTREAM')
-      if ARGV[6] == '1' and stream == STREAM then call('SET', UNTRIMMED, 1, 'EX', 300) end
-    else
-      local info, added = call('XINFO', 'STREAM', stream)
-      for at = 1, #info, 2 do if info[at] == 'entries-added' then added = info[at + 1] end end
-      call('XGROUP', 'CREATE', stream, group, '$', 'ENTRIESREAD', added)
-    end
-  end
+  create(stream, ARGV[6] == '1')
   for _, pending in ipairs(call('XPENDING', stream, group, '-', '+', ALL, me)) do
     if kept[prefix[stream] .. pending[1]] then
     elseif ARGV[7] == '1' then expire(stream, pending)

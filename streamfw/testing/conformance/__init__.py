@@ -28,6 +28,7 @@ from __future__ import annotations
 from ._administration import AdministrationConformance, StrictNamesConformance
 from ._app_delivery import AppDeliveryConformance
 from ._app_failure import AppFailureConformance
+from ._app_groups import AppGroupsConformance
 from ._app_jobs import AppJobsConformance, JobStoreConformance
 from ._app_limits import AppLimitsConformance
 from ._app_pausing import AppPausingConformance
@@ -75,6 +76,7 @@ class AppConformance(
     AppFailureConformance,
     AppRepliesConformance,
     AppPausingConformance,
+    AppGroupsConformance,
     AppJobsConformance,
     AppLimitsConformance,
     AppSchedulesConformance,
