@@ -15,6 +15,7 @@ from streamfw.broker import Connection, Health, Source, Subscription
 from streamfw.brokerkit.combining import Combined
 from streamfw.brokerkit.leases.line import Line
 from streamfw.brokerkit.leases.suspects import Neighbour
+from streamfw.brokerkit.leases.term import term_of
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable, PublishError
 from streamfw.message import Outgoing
 from streamfw.outbox.store import Emitting
@@ -350,7 +351,7 @@ class PostgresConnection(
         if form_of(subscription, self.settings.form) == "advisory":
             locks = AdvisoryLocks(subscription, self._database.connect_direct, self.sessions, max(lease, IDLE))
             return AdvisorySource(self, subscription, consumer, lease, locks)
-        return LeaseSource(self, subscription, consumer, lease)
+        return LeaseSource(self, subscription, consumer, term_of(lease))
 
     def _too_few(self, subscription: Subscription) -> list[str]:
         """Check that the pool is large enough for all transactional handlers with row locks, because each holds a

@@ -20,6 +20,7 @@ from typing import Final, cast
 from streamfw.broker import Connection, Delivery, Health, Position, PumpControl, Settlement, Source, Subscription
 from streamfw.brokerkit.leases.line import pause_without_worker
 from streamfw.brokerkit.leases.suspects import Isolation, deliverable, is_condemned, names
+from streamfw.brokerkit.leases.term import term_of
 from streamfw.brokerkit.signal import Signal
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerError, LeaseLost, SettleError, Unsupported
@@ -52,7 +53,7 @@ class SharedSources(Logs, Connection):
         shared = cast(Shared, subscription.source)
         store = shared.journals(self)
         reader = await Reader.open(await self.open_log(shared.log, subscription), store, subscription.group)
-        source = SharedSource(self, reader, subscription, shared.lease)
+        source = SharedSource(self, reader, subscription, term_of(shared.lease))
         try:
             await source.presence.begin()
         except BaseException:

@@ -18,6 +18,7 @@ from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.combining import Combined
 from streamfw.brokerkit.leases.groups import sibling_groups
 from streamfw.brokerkit.leases.suspects import Neighbour
+from streamfw.brokerkit.leases.term import term_of
 from streamfw.errors import (
     BrokerClosed,
     BrokerError,
@@ -152,7 +153,7 @@ class SqlConnection(
         self.check_open()
         for mistake in name_mistakes(self.standard, subscription):
             raise BrokerRefused(f"{subscription!r}: {mistake}")
-        lease = getattr(subscription.source, "lease", None) or self._lease
+        lease = term_of(getattr(subscription.source, "lease", None) or self._lease)
         rows: SqlRows
         if isinstance(subscription.source, QueueTable):
             rows = OwnRows(self.database, self.standard, await self.layout_of(subscription), subscription, lease)
