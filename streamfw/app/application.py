@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
@@ -49,6 +50,7 @@ from streamfw.runtime.offload import dispatch as blocking
 from streamfw.scheduling.scheduler import fire_now
 from streamfw.scheduling.store import ScheduleStore
 from streamfw.util.functions import location_of, name_of
+from streamfw.util.locks import SetupLock
 
 from .forgotten import Handlers, second_copy
 from .groups import Group, create_groups
@@ -156,6 +158,9 @@ class App:
         self._built: Built | None = None
         self._settings: Settings | None = None
         self._current: AppRun | None = None
+        self._lock = SetupLock()  # for the three above: threads may make their first calls at once
+        self._process = 0  # the one that has begun `_current`
+        self._outdated = False  # the app was changed while it runs
         self._on_connect: Callable[[str, Connection], None] | None = None  # for tests, which record what is published
 
     def _listed(self, option: str, values: Iterable[R]) -> list[R]:
@@ -175,7 +180,7 @@ class App:
             marked = mark(handler)
             if handler not in self._handlers:
                 self._handlers.append(handler)
-            self._built = None
+            self._changed()
             if self._current is not None:
                 text = "%s (%s) is added to an app that runs already, so it does not run: import it before the start"
                 logger.warning(text, name_of(handler), location_of(handler))
@@ -187,16 +192,25 @@ class App:
         """Use this broker under `name`, whatever the configuration says. Call it before the app is built. The log
         names `origin` as the place that its URL comes from."""
         self._brokers[name], self._origins[name] = broker, origin
-        self._built = None
+        self._changed()
 
     def add_component(self, component: Component) -> None:
         """Add a component. Call it before the app is built."""
         self._components.append(component)
-        self._built = None
+        self._changed()
 
     def configure(self, config: str | Path) -> None:
         """Read this configuration file instead of the former one. Call it before the app is built."""
-        self._config, self._settings, self._built = config, None, None
+        with self._lock.here():
+            self._config, self._settings = config, None
+            self._changed()
+
+    def _changed(self) -> None:
+        """Have the app built again, but not before the end of a run, whose publishes need its build."""
+        with self._lock.here():
+            self._outdated = self._current is not None
+            if not self._outdated:
+                self._built = None
 
     def broker(self, name: str = "default") -> Broker:
         """Return the broker with this name. Builds the app. Raises `NotRunning` for an unknown name."""
@@ -214,49 +228,60 @@ class App:
         return settings
 
     def _read(self) -> tuple[Settings, list[ConfigError]]:
-        if self._settings is None:
-            settings, errors = read(self._config)
-            if self._name is not None:
-                settings.name = self._name
-            for option, value in self._given.items():
-                setattr(settings, option, value)
-            if errors:
-                return settings, errors
-            self._settings = settings
-        return self._settings, []
+        with self._lock.here():
+            if self._settings is None:
+                settings, errors = read(self._config)
+                if self._name is not None:
+                    settings.name = self._name
+                for option, value in self._given.items():
+                    setattr(settings, option, value)
+                if errors:
+                    return settings, errors
+                self._settings = settings
+            return self._settings, []
 
     # -- building
 
     def build(self) -> Built:
-        """Check and compile everything, once. The only I/O is reading the configuration file.
+        """Check and compile everything, once. The only I/O is reading the configuration file. Thread-safe.
 
         Raises one `ExceptionGroup` with all mistakes (`BuildError`, `ConfigError`).
         """
-        if self._built is None:
-            settings, errors = self._read()
-            given = dict.fromkeys(self._brokers, "the code") | self._origins
-            if self._on_connect is not None and "default" not in settings.brokers:  # a test needs no broker
-                given.setdefault("default", "the test")
-            declaration = AppDeclaration(
-                settings=settings,
-                brokers=self._brokers,
-                origins=origins_of(settings, given),
-                codec=self._codec,
-                middleware=self._middleware,
-                publish_middleware=self._publish_middleware,
-                state_type=state_type(self._lifespan),
-                observation=self._observation,
-                components=self._components,
-                outbox=self._outbox,
-                forward=self.forward,
-                connection=self._connection,
-                inbox=self._inbox,
-            )
-            builder = Builder(declaration, errors)
-            for where, mistake in (*self._mistakes, *lifespan_mistakes(self._lifespan)):
-                builder.wrong(where, mistake)
-            self._built = builder.build(self._declarations(builder), self._publishers)
-        return self._built
+        built = self._built
+        if built is None:
+            with self._lock.here():
+                built = self._built = self._built or self._new_build()
+        return built
+
+    def _rebuild(self) -> None:
+        """Leave the build and the run that came from the parent process. Other threads never see the app unbuilt."""
+        with self._lock.here():
+            self._built, self._current, self._outdated = self._new_build(), None, False
+
+    def _new_build(self) -> Built:
+        settings, errors = self._read()
+        given = dict.fromkeys(self._brokers, "the code") | self._origins
+        if self._on_connect is not None and "default" not in settings.brokers:  # a test needs no broker
+            given.setdefault("default", "the test")
+        declaration = AppDeclaration(
+            settings=settings,
+            brokers=self._brokers,
+            origins=origins_of(settings, given),
+            codec=self._codec,
+            middleware=self._middleware,
+            publish_middleware=self._publish_middleware,
+            state_type=state_type(self._lifespan),
+            observation=self._observation,
+            components=self._components,
+            outbox=self._outbox,
+            forward=self.forward,
+            connection=self._connection,
+            inbox=self._inbox,
+        )
+        builder = Builder(declaration, errors)
+        for where, mistake in (*self._mistakes, *lifespan_mistakes(self._lifespan)):
+            builder.wrong(where, mistake)
+        return builder.build(self._declarations(builder), self._publishers)
 
     def _declarations(self, builder: Builder) -> list[Declaration]:
         found: list[Declaration] = []
@@ -460,20 +485,25 @@ class App:
         """
         if blocking.PARENT is None:  # a handler in a child may start an app to publish
             self._not_in_a_child()
-        if self._current is not None:
-            raise NotRunning("the app runs already")
-        built = self.build()
-        for level, text in self.likely_mistakes(whole_process=ends_process):
-            logger.log(level, "%s", text)
-        open_state = None if self._lifespan is None else partial(open_lifespan, self._lifespan, self)
-        self._current = current = AppRun(
-            self, built, self.settings, open_state, on_failure, ends_process, self._on_connect
-        )
+        with self._lock.here():
+            if self._current is not None:
+                raise NotRunning("the app runs already")
+            built = self.build()
+            for level, text in self.likely_mistakes(whole_process=ends_process):
+                logger.log(level, "%s", text)
+            open_state = None if self._lifespan is None else partial(open_lifespan, self._lifespan, self)
+            self._process = os.getpid()
+            self._current = current = AppRun(
+                self, built, self.settings, open_state, on_failure, ends_process, self._on_connect
+            )
         try:
             async with current.running():
                 yield self
         finally:
-            self._current = None
+            with self._lock.here():
+                self._current = None
+                if self._outdated:
+                    self._changed()
 
     @staticmethod
     def _not_in_a_child() -> None:
