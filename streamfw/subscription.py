@@ -62,8 +62,18 @@ class PumpControl(Protocol):
         """
 
     def release(self, drop: Callable[[Delivery], bool] | None = None) -> Sequence[Delivery]:
-        """Continue. Deliveries that match `drop` have moved to another process. Running ones are marked `lost`. The
-        others are dropped without being settled, and returned."""
+        """Continue. Deliveries that match `drop` have moved to another process. Running ones are marked `lost`, and
+        passed to `cancel_ordered`. The others are dropped without being settled, and returned."""
+
+    def cancel_ordered(self, gone: Callable[[Delivery], bool]) -> None:
+        """With an order, cancel the handlers of matching deliveries, because another process may get their keys.
+
+        No attempt is counted. A delivery that is not `lost` runs again, so call `hold` first.
+        """
+
+    async def hand_over(self, seconds: float, gone: Callable[[Delivery], bool] = ...) -> bool:
+        """Do the same, by default for all deliveries, and wait at most `seconds` for the end of these handlers, which a
+        thread may delay. Return whether they have ended. Call it before giving keys to another process."""
 
     def take_back(self, wanted: Callable[[Delivery], bool]) -> Sequence[Delivery]:
         """Remove and return matching deliveries that have not begun, in order. They are neither handled nor settled
@@ -86,6 +96,9 @@ class PumpControl(Protocol):
 
     def at_work(self) -> Sequence[Delivery]:
         """Return the deliveries whose handlers run, or have ended without a call of `Source.settle` yet."""
+
+    def not_yet_begun(self) -> Sequence[Delivery]:
+        """Return those of `at_work` whose workers still wait for a limit, a transaction or a thread."""
 
     def in_handler(self) -> bool:
         """Return whether the calling code runs for one of this pump's handlers."""
@@ -257,6 +270,11 @@ class NoPump:
     def release(self, drop: Callable[[Delivery], bool] | None = None) -> Sequence[Delivery]:
         return ()
 
+    def cancel_ordered(self, gone: Callable[[Delivery], bool]) -> None: ...
+
+    async def hand_over(self, seconds: float, gone: Callable[[Delivery], bool] = lambda _: True) -> bool:
+        return True
+
     def take_back(self, wanted: Callable[[Delivery], bool]) -> Sequence[Delivery]:
         return ()
 
@@ -269,6 +287,9 @@ class NoPump:
     def postpone(self, delivery: Delivery, seconds: float) -> None: ...
 
     def at_work(self) -> Sequence[Delivery]:
+        return ()
+
+    def not_yet_begun(self) -> Sequence[Delivery]:
         return ()
 
     def in_handler(self) -> bool:

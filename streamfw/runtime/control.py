@@ -7,6 +7,7 @@ another subscriber. Workers begin nothing while either lasts, and neither ends t
 from __future__ import annotations
 
 import asyncio
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 
@@ -18,6 +19,7 @@ from streamfw.errors import BrokerError
 from streamfw.outcome import DeadLetter, Drop, Outcome
 
 from .diagnosis import KnownRetries
+from .handover import Handover
 from .lanes import Lanes
 from .plan import Counters, Plan
 from .settler import Settler
@@ -37,6 +39,7 @@ class Control(ABC):
     lanes: Lanes
     worker_pool: WorkerPool
     settler: Settler
+    handover: Handover
 
     def __init__(self, plan: Plan, solo: Solo) -> None:
         self.plan, self.solo = plan, solo
@@ -144,6 +147,7 @@ class Control(ABC):
         gone: list[Delivery] = []
         if drop is not None:
             self.worker_pool.lose(drop)
+            self.handover.cancel(drop)
             gone, behind = self.lanes.cancel(drop)
             self.worker_pool.front(behind)
         gone += self.worker_pool.unhold(drop)
@@ -152,6 +156,12 @@ class Control(ABC):
         self.counters.lost += len(gone)
         self._subtract_in_flight(len(gone))
         return gone
+
+    def cancel_ordered(self, gone: Callable[[Delivery], bool]) -> None:
+        self.handover.cancel(gone)
+
+    async def hand_over(self, seconds: float, gone: Callable[[Delivery], bool] = lambda _: True) -> bool:
+        return await self.handover.finish(seconds, gone)
 
     def take_back(self, wanted: Callable[[Delivery], bool]) -> Sequence[Delivery]:
         worker_pool = self.worker_pool
@@ -196,6 +206,9 @@ class Control(ABC):
     def at_work(self) -> Sequence[Delivery]:
         running = [one for slot in self.worker_pool.slots if slot.message is not None for one in slot.messages]
         return [*running, *(settlement.delivery for settlement in self._done)]
+
+    def not_yet_begun(self) -> Sequence[Delivery]:
+        return [one for slot in self.worker_pool.slots if slot.started == math.inf for one in slot.messages]
 
     def end_unhandled(self, delivery: Delivery, outcome: DeadLetter) -> None:
         self.in_flight += 1

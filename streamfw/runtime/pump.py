@@ -28,6 +28,7 @@ from streamfw.outcome import RELEASE, SETTLED, DeadLetter, Drop, NotBegun, NotYe
 from .batch_workers import BatchWorkerPool
 from .control import Control
 from .diagnosis import diagnose
+from .handover import Handover
 from .lanes import Lanes
 from .plan import Plan
 from .prefetch import Prefetch
@@ -80,6 +81,7 @@ class Pump(Control):
         self._soon: asyncio.TimerHandle | None = None
         self.lanes = Lanes(self._again, plan.clock)
         self.worker_pool = self._make_worker_pool(plan)
+        self.handover = Handover(self.worker_pool.slots, plan.subscription.ordered_by is not None, plan.clock)
         self.settler = Settler(
             self._done,
             self._to_settle,
@@ -134,6 +136,7 @@ class Pump(Control):
     def _tick(self) -> None:
         """Adapt once per second while there are messages. Slow handlers cause no fetches, which would do it."""
         self._ticker = asyncio.get_running_loop().call_later(TICK, self._tick) if self.in_flight else None
+        self.handover.ticked(TICK if self.in_flight else math.inf)
         if self.counters.fetched != self._moved[0]:
             self._moved = self.counters.fetched, self.plan.clock()
         self.worker_pool.postponed.prune()
@@ -238,6 +241,7 @@ class Pump(Control):
         for timer in (self._ticker, self._soon):
             if timer is not None:
                 timer.cancel()
+        self.handover.ticked(math.inf)
         self._free.set()
         self._retry.set()
         await self.worker_pool.end(deadline)
@@ -297,6 +301,7 @@ class Pump(Control):
                 raise BrokerClosed(f"{self.plan.where}: its source was stopped by somebody else")
             if self._ticker is None:
                 self._ticker = asyncio.get_running_loop().call_later(TICK, self._tick)
+                self.handover.ticked(TICK)
             count = len(batch)
             self.in_flight += count
             counters.fetched += count

@@ -13,10 +13,12 @@ from streamfw.outcome import NotYet
 from streamfw.util.clock import wall_time
 from streamfw.util.printable import one_line
 
-__all__ = ["DRAIN", "SLOT", "Slot", "Worker"]
+__all__ = ["DRAIN", "HANDOVER", "SLOT", "Slot", "Worker"]
 
 DRAIN = "the app stops"
 """The message of a cancellation by the drain."""
+HANDOVER = "another process may get its key"
+"""The message of a cancellation by `Handover`."""
 
 
 class Slot:
@@ -30,6 +32,7 @@ class Slot:
     __slots__ = (
         "cancelled",
         "clock",
+        "committing",
         "deadline",
         "drained",
         "expired",
@@ -57,7 +60,8 @@ class Slot:
         self.expired = False  # cancelled by the timeout
         self.cancelled = 0.0  # time of the last cancellation by the timeout
         self.stubborn = False  # the handler ignores its cancellation
-        self.drained = False  # cancelled by the drain
+        self.drained = False  # cancelled by the drain or a handover
+        self.committing = False  # the handler has succeeded, and its transaction ends
         self.holds: list[Delivery] = []
         self.unanswered: Exception | None = None
 

@@ -104,6 +104,8 @@ def in_transaction(
                     CURRENT_STEPS.reset(steps_token)
                 if outcome is not ACK:
                     return outcome  # leaving without finish rolls back
+                if worker is not None:
+                    worker.committing = True
                 if chains and not steps.waiting and message.lane is None:
                     slot = SLOT.get()
                     unit.following = slot.reserve(slot)
@@ -139,8 +141,12 @@ def in_transaction(
         finally:
             failure = None  # no cycle through this frame
             steps.committed = committed
-            if steps.waiting:
-                await steps.run(SLOT.get().restart if shared and committed else None)
+            try:
+                if steps.waiting:
+                    await steps.run(SLOT.get().restart if shared and committed else None)
+            finally:
+                if worker is not None:
+                    worker.committing = False
         return after
 
     return call_in_transaction

@@ -177,9 +177,10 @@ class Committer:
             self._begin_nothing()
 
     def _begin_nothing(self) -> None:
-        """Start no new handlers, because the group has removed this member. aiokafka will notice and join again, and
-        then the pump continues."""
+        """Start no new handlers and end the ordered ones, because the group has or may have removed this member. The
+        pump continues when the member has joined again, or has learnt that it still is one."""
         self._subscription.pump.hold()
+        self._subscription.pump.cancel_ordered(lambda _: True)
 
     def _to_commit(self) -> dict[TopicPartition, int]:
         offsets: dict[TopicPartition, int] = {}

@@ -6,7 +6,8 @@ Theory of operation
 
     - *revoked*: First the gate is shut. The pump stops starting handlers, and running ones may finish for
       `rebalance_drain` seconds, while the whole group waits. Then the positions are committed under the old generation.
-      All state is kept.
+      All state is kept. With an order, handlers that still run are cancelled before that, because we do not know yet
+      which partitions will move. A thread is waited for as long as the group waits for us.
     - *assigned*: The committed offsets are read in one request. If a partition came back and its committed offset is
       the one that we committed, it keeps its state, its queued messages and its running handlers. Any other partition
       begins a new epoch, and what is left of an old epoch is dropped. Then every partition is seeked, the pump
@@ -20,6 +21,9 @@ Theory of operation
     that check and the request. A refused commit is dropped, and the next one is computed from scratch. If the group has
     removed this member (it was *fenced*), nothing is committed and nothing is kept, because other members own the
     partitions already.
+
+    A member that cannot reach the server does not hear that it was removed. With an order, it stops its handlers
+    shortly before its session can end, and continues after the next accepted heartbeat.
 
     aiokafka only logs the exceptions of its listeners. So both listeners catch everything, and the next fetch raises
     it.
@@ -52,7 +56,9 @@ __all__ = ["Membership", "holds_back"]
 log = logging.getLogger("streamfw.kafka")
 
 LOOK = 0.2  # seconds between two checks for errors that keep the gate shut
+SETTLE = 0.2  # seconds to settle the messages of threads that a handover has waited for
 TAKE_OVER = 20.0  # seconds; no heartbeats are sent meanwhile, so this is well below the session timeout
+SURE = 0.9  # of the session timeout or the rebalance timeout; the rest is for ending handlers and joining
 TWINS = 3  # a static member that was removed so often in a row has a twin
 First = Callable[[Collection[TopicPartition]], Awaitable[dict[TopicPartition, int]]]
 Inherit = Callable[[GroupConsumer, Collection[TopicPartition], dict[TopicPartition, tuple[int, str]]], Awaitable[None]]
@@ -92,6 +98,41 @@ class Membership(Committer, ConsumerRebalanceListener):  # type: ignore[misc, un
         self.kept = self.fresh = self.fenced = self.rebalances = self.gaps = 0
         self.paused: list[float] = []  # how long the gate was shut in the last rebalances, in seconds
         self._shut_at = time.monotonic()
+        self._session_end: asyncio.TimerHandle | None = None
+        self._in_doubt = False
+        consumer.on_heartbeat = self._heard
+
+    # -- the session
+
+    def _heard(self, sent: float) -> None:
+        """Note that the session was alive at this monotonic time."""
+        if self._subscription.ordered_by is None or self._manual or self.closed:
+            return
+        self._stop_timing()
+        left = sent + SURE * self._settings.session_timeout - time.monotonic()
+        self._session_end = asyncio.get_running_loop().call_later(left, self._doubt)
+        if self._in_doubt and self.gate and self.ours and left > 0:
+            self._in_doubt = False
+            self._drop_lost()
+
+    def _stop_timing(self) -> None:
+        if self._session_end is not None:
+            self._session_end.cancel()
+
+    def _doubt(self) -> None:
+        if self.parts and self.gate:
+            log.warning("%r: its session may end, so no handler runs until the server answers", self._subscription)
+        if self.parts:
+            self._in_doubt = True
+            self._begin_nothing()
+
+    async def hand_over(self, since: float) -> None:
+        """End the ordered handlers. `since`: the monotonic time from which the group waits for this member."""
+        settings = self._settings
+        left = since + SURE * settings.rebalance_timeout - settings.heartbeat - time.monotonic()
+        if not await self._subscription.pump.hand_over(left):
+            text = "%r: a handler has outlasted rebalance_timeout=%g s; another process may handle its key meanwhile"
+            log.warning(text, self._subscription, settings.rebalance_timeout)
 
     # -- rebalances
 
@@ -110,12 +151,15 @@ class Membership(Committer, ConsumerRebalanceListener):  # type: ignore[misc, un
             self.fail(error, f"giving up partitions of group {self._subscription.group!r}")
 
     async def _give_up(self) -> None:
-        ours, pump = self.ours, self._subscription.pump
+        ours, pump, began = self.ours, self._subscription.pump, time.monotonic()
         pump.hold()
         if ours:
             # With ordered or batched messages, a queued message may be older than finished ones. It would hold the
             # position back, and the finished ones would be repeated. So it may still run.
             await pump.quiesce(self._settings.rebalance_drain, holds_back)
+            if self._subscription.ordered_by is not None:
+                await self.hand_over(began)
+                await pump.quiesce(SETTLE)
         await self._end_commit_in_flight()
         if ours:
             await self.wait_written(self._settings.rebalance_drain)
@@ -198,6 +242,7 @@ class Membership(Committer, ConsumerRebalanceListener):  # type: ignore[misc, un
         self.joined_at = now
         self.rebalancing = False
         self.gate = True
+        self._heard(now)
         self.opened.set()
         self.hurry()
 
@@ -297,6 +342,7 @@ class Membership(Committer, ConsumerRebalanceListener):  # type: ignore[misc, un
 
     def drop_all(self) -> None:
         """Give up all partitions and drop their queued messages."""
+        self._stop_timing()
         for part in self.parts.values():
             self._end(part)
         self.parts = {}

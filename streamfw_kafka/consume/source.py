@@ -94,6 +94,8 @@ class KafkaSource(Source):
         """See `Source.reopen`. Joins the group as a new member, so all earlier deliveries are lost."""
         self._require_open()
         if hasattr(self, "group") and self.group.ours and self.group.gate:
+            self._subscription.pump.hold()
+            await self.group.hand_over(time.monotonic())
             await self.group.commit()  # so that settled messages do not come again
         await self._leave()
         self.group = await self._opening.join()

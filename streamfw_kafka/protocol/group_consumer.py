@@ -148,6 +148,8 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         self._wait: int = options.get("fetch_max_wait_ms", QUIET_WAIT)
         self._static = options.get("group_instance_id") is not None
         self.heartbeats = 0  # heartbeats that the group has accepted
+        self.on_heartbeat: Callable[[float], None] = lambda sent: None
+        """Called with the monotonic time at which an accepted heartbeat was sent."""
         self.make: Make = lambda tp, records: [*records]
         """What ``getmany`` returns in the place of a partition's records."""
 
@@ -192,8 +194,11 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
             return
 
         async def counted() -> bool:
+            sent = time.monotonic()
             accepted: bool = await beat()
-            self.heartbeats += accepted
+            if accepted:
+                self.heartbeats += 1
+                self.on_heartbeat(sent)
             return accepted
 
         coordinator._do_heartbeat = counted

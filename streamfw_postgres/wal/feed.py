@@ -175,6 +175,27 @@ class Feed:
             self._subscription.pump.hold()
             self._subscription.pump.release(drop=_is_lost)
 
+    @property
+    def is_ordered(self) -> bool:
+        """Whether the subscriber has an order."""
+        return self._order is not None
+
+    def suspend(self) -> None:
+        """Run no handler until `resume` or `lose`, because another process may take the slot."""
+        self._held = True
+        self._subscription.pump.hold()
+        self._subscription.pump.cancel_ordered(lambda change: self._is_ours(change, 0, math.inf))
+
+    def resume(self) -> None:
+        """Continue after `suspend`."""
+        if self._held:
+            self._held = False
+            self._subscription.pump.release()
+
+    async def wait_for_lost(self, seconds: float) -> None:
+        """After `lose`, wait at most so long until its ordered handlers have ended."""
+        await self._subscription.pump.hand_over(seconds, _is_lost)
+
     async def rest(self, seconds: float) -> bool:
         """Begin no handler until `lose`, and wait until the running ones are settled, at most so long. Return whether
         they are."""

@@ -19,6 +19,7 @@ import logging
 import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Final, TypeVar
 
 import asyncpg
@@ -189,6 +190,7 @@ class LogReader:
                 if not error.transient:
                     return
                 self._trouble.failed(error)
+                await self._suspend_without_lock()
                 pause = min(2 * pause, 5.0)
             except Exception as error:
                 log.exception("reading the log of %s", self.plan.slot)
@@ -199,6 +201,17 @@ class LogReader:
             self.share.leave(self.plan.shard)
             await self._let_others_try()
             await asyncio.sleep(pause * random.uniform(0.75, 1.25))
+
+    async def _suspend_without_lock(self) -> None:
+        """Stop ordered handlers unless the slot's lock is still ours. Otherwise another process could overtake them."""
+        ordered = [feed for feed in self._feeds.values() if feed.is_ordered]
+        if not ordered or not self._positions.open:
+            return
+        with suppress(BrokerError):
+            if await self.share.own(self.plan.shard):
+                return
+        for feed in ordered:
+            feed.suspend()
 
     def _explained(self, error: BrokerError) -> BrokerError:
         cause = error.__cause__
@@ -319,6 +332,8 @@ class LogReader:
             await stream.start(self.plan.slot, options, start)
             self._stream, self._pid, self._distributing = stream, connection.get_server_pid(), False
             self._tell(None)
+            for feed in self._feeds.values():
+                feed.resume()
             self._confirm()
             self.pace()
             copied = [source for source in self.plan.tables if source.snapshot]
@@ -354,6 +369,7 @@ class LogReader:
                 end = self._positions.begun()
                 await asyncio.gather(*(feed.finish(end, _HANDOVER) for feed in feeds))
             self._lose()
+            await asyncio.gather(*(feed.wait_for_lost(_PATIENT) for feed in feeds))
             self.share.leave(self.plan.shard)
             await self.share.disown(self.plan.shard)
 

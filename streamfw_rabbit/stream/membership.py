@@ -208,6 +208,7 @@ class GroupMembership:
             self._declared = None
         self._held = True
         self._subscription.pump.hold()
+        self._subscription.pump.cancel_ordered(lambda _: True)  # the lock has ended with the reader
         self.tick.set()  # so that the next reader does not repeat finished messages
         self._ended.set()
 

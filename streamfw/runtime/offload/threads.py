@@ -4,7 +4,7 @@ Theory of operation
     The threads come from anyio. There is a limit for the whole app. A thread cannot be cancelled. If its worker is
     cancelled, it waits for the thread, and the lease of the delivery is renewed until then. Afterwards the message has
     the outcome of the cancellation. So after a timeout the message has failed, even if the handler returned later.
-    After a drain it is different: a handler that ends well has succeeded, because repeating its work helps nobody.
+    After a drain or a handover, a handler that ends well has succeeded, because repeating its work helps nobody.
 
     A cancellation may come before the thread has begun. Both sides take the job's lock, and the first one decides. The
     lock is never released.
@@ -23,7 +23,7 @@ from typing import Any, TypeAlias
 from anyio import CancelScope, CapacityLimiter
 from anyio.to_thread import run_sync
 
-from streamfw.runtime.slot import DRAIN, SLOT, Slot
+from streamfw.runtime.slot import DRAIN, HANDOVER, SLOT, Slot
 
 __all__ = ["Threads", "wrap_calls"]
 
@@ -75,10 +75,11 @@ class Threads:
             if job.call_off():
                 driver.cancel()
                 raise
-            if DRAIN not in cancelled.args:
+            has_failed = DRAIN not in cancelled.args and HANDOVER not in cancelled.args
+            if has_failed:
                 self._tell(where, slot)
             await _outlive(driver, job)
-            if DRAIN not in cancelled.args:
+            if has_failed:
                 raise
         if driver.cancelled() and not job.call_off():  # cancelled with all tasks of the loop
             await _outlive(driver, job)

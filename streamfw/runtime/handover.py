@@ -1,0 +1,87 @@
+"""Ends the handlers of an ordered subscriber before another process gets their keys.
+
+Theory of operation
+    With an order, a handler must not run beside the next owner of its key, and must not end after it. So it is
+    cancelled as soon as its source loses the delivery, or can no longer be sure of it. A source that gives keys away
+    by choice also waits until the handler has ended. The cancellation is no failure and costs no attempt. If the
+    delivery turns out to be ours after all, it runs again here.
+
+    Three kinds of handlers go on:
+
+    - A thread cannot be cancelled. Its worker waits for it, and its result counts.
+    - A handler whose transaction is being committed has ended. A cancellation would lose its `after_commit` steps.
+    - If the event loop was blocked, the loss is noticed too late anyway. The handler may be the cause. It would then
+      be cancelled at every delivery, and never end.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from typing import Final
+
+from streamfw.broker import Delivery
+
+from .slot import HANDOVER, SLOT, Slot
+from .workers import CANCEL_EVERY
+
+__all__ = ["Handover"]
+
+BLOCKED: Final = 1.0  # seconds by which a timer is late if the event loop was blocked
+AFTERMATH: Final = 5.0  # seconds after that in which a source notices the loss
+_LOOK: Final = 0.01  # seconds between two looks at cancelled handlers
+
+
+class Handover:
+    """Cancels the handlers in `slots`, if the subscriber is `ordered`."""
+
+    def __init__(self, slots: set[Slot], ordered: bool, clock: Callable[[], float]) -> None:
+        self._slots, self._ordered, self._clock = slots, ordered, clock
+        self._tick_due, self._unblocked_at = math.inf, -math.inf
+
+    def ticked(self, next_in: float) -> None:
+        """Note a timer of the pump, and the seconds until its next one."""
+        now = self._clock()
+        if now > self._tick_due + BLOCKED:
+            self._unblocked_at = now
+        self._tick_due = now + next_in
+
+    def cancel(self, gone: Callable[[Delivery], bool]) -> None:
+        """See `PumpControl.cancel_ordered`."""
+        now = self._clock()
+        if now > self._tick_due + BLOCKED or now < self._unblocked_at + AFTERMATH:
+            return
+        for slot in self._running(gone):
+            self._begin_cancelling(slot)
+
+    async def finish(self, seconds: float, gone: Callable[[Delivery], bool]) -> bool:
+        """See `PumpControl.hand_over`."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + seconds
+        while running := self._running(gone):
+            for slot in running:
+                self._begin_cancelling(slot)
+            if loop.time() >= deadline:
+                return False
+            await asyncio.sleep(_LOOK)
+        return True
+
+    def _running(self, gone: Callable[[Delivery], bool]) -> list[Slot]:
+        """Return the workers with such a message in a lane. A handler that causes the loss by a seek is left out."""
+        if not self._ordered:
+            return []
+        others = self._slots - {SLOT.get(None)}
+        return [slot for slot in others if any(one.lane is not None and gone(one) for one in slot.messages)]
+
+    def _begin_cancelling(self, slot: Slot) -> None:
+        if not slot.drained:
+            self._keep_cancelling(slot)
+
+    def _keep_cancelling(self, slot: Slot) -> None:
+        """A handler may ignore a cancellation. The worker is replaced after this message, which ends the repeats."""
+        if slot.task.done() or slot.committing:
+            return
+        slot.drained = slot.for_good = True
+        slot.task.cancel(HANDOVER)
+        asyncio.get_running_loop().call_later(CANCEL_EVERY, self._keep_cancelling, slot)
