@@ -37,6 +37,7 @@ from typing import Any, Final, Literal, TypeAlias, TypeVar, cast
 import msgspec
 
 from streamfw.broker import Health, UnitOfWork
+from streamfw.brokerkit.leases.term import RENEW_AFTER, retry_pause, term_of
 from streamfw.brokerkit.option_errors import no_broker
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import Component, ComponentUse, RunningApp, UsingSubscriber
@@ -172,7 +173,7 @@ class Inbox(Component):
 
     async def begin(self, app: RunningApp) -> None:
         """See `Component.begin`."""
-        self._replaced = None
+        self._replaced, self._term = None, term_of(self._lease)
         self._marks = MarkStore.of(app.connection(self._store)).marks()
         self._tagged = self._marks.tagged
         await self._marks.known("", [""])  # a missing migration ends the start, and fails no message
@@ -199,12 +200,16 @@ class Inbox(Component):
 
     async def _renew(self) -> None:
         """Renew claims until `close`, because handlers run on during a drain."""
+        term = self._term
+        pause = due = RENEW_AFTER * term
         while True:
-            await asyncio.sleep(self._lease / 3)
+            await asyncio.sleep(pause)
+            pause = due
             if self._working:
                 try:
-                    await self._marks.renew(self._owner, self._lease, list(self._working))
+                    await self._marks.renew(self._owner, term, list(self._working))
                 except BrokerError as error:
+                    pause = retry_pause(term)
                     self._trouble.failed(error)
 
     async def close(self) -> None:
@@ -301,7 +306,7 @@ class Inbox(Component):
     async def _mark_ended(self, mode: InboxMode, consumer: str, one: str) -> bool:
         if mode != "claim":
             await self._marks.add(consumer, [one])
-        elif lost := await self._marks.claim(consumer, [one], self._owner, self._lease):
+        elif lost := await self._marks.claim(consumer, [one], self._owner, self._term):
             return not lost[one]
         else:
             await self._marks.finish(consumer, [one], self._owner)
@@ -391,7 +396,7 @@ class Inbox(Component):
         if not any(taken.values()) and (wanted := [one for one in ids if one not in taken]):
             began = time.monotonic()
             try:
-                lost = await self._watched(self._marks.claim(turn.consumer, wanted, self._owner, self._lease))
+                lost = await self._watched(self._marks.claim(turn.consumer, wanted, self._owner, self._term))
             except BrokerRefused as error:
                 if not owner_name(self._owner):
                     raise
@@ -408,7 +413,7 @@ class Inbox(Component):
             # finished soon.
             left = min(waiting)
             follower.note(0, len(waiting))
-            raise Retry(after=min(left + 0.05, max(_BUSY, self._lease - left)), counted=False)
+            raise Retry(after=min(left + 0.05, max(_BUSY, self._term - left)), counted=False)
         return turn.claimed
 
     async def _end(self, mode: InboxMode, turn: _Turn, done: Sequence[str]) -> None:

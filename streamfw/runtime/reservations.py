@@ -9,9 +9,9 @@ Theory of operation
     A reservation is valid for a short time from before its request, and counts for others until a period after that.
     Its size doubles while it is used up in time, up to a tenth of the rate, which is the most that a kill can waste.
 
-    The permits of a limit without `per` are stored in the same way: a running handler counts for `LEASE` seconds, and
-    is renewed. Unused permits go back within two ticks. A process that gets none notes in a second entry that it waits.
-    One that has had permits and sees such an entry leaves out one request, so that the processes take turns.
+    The permits of a limit without `per` are stored in the same way: a running handler has a lease of `LEASE` seconds,
+    which is renewed. Unused permits go back within two ticks. A process that gets none notes in a second entry that
+    it waits. One that has had permits and sees such an entry leaves out one request, so that the processes take turns.
 
     Subscribers that share a limit treat each other like such processes, under a common scope.
 """
@@ -29,6 +29,7 @@ import msgspec
 
 from streamfw.broker import Connection, Subscription
 from streamfw.brokerkit.cancellation import ended
+from streamfw.brokerkit.leases.term import RENEW_AFTER, term_of
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerRefused, Unsupported
 from streamfw.limit import Limit, RateClaim, RateGrant, Rates, RateStore
@@ -42,7 +43,7 @@ MOST = 500  # gates in one request
 _VALID = 1.0  # seconds in which a reservation can be used, unless the store is slow
 _ASK_AGAIN = 5.0  # seconds after a refusal at most, because others may give reservations back
 _AFTER_ERROR = 0.5  # seconds
-LEASE = 15.0  # seconds until the permits of a killed process are free
+LEASE = 15.0  # seconds of an outage that permits survive; those of a killed process are free after its term
 _TICK = 0.05  # seconds between two looks for permits to give back or to renew
 _POLL = 0.2  # seconds until a process without a permit asks again
 _STEPS = 16  # entries that describe the begins of one period
@@ -121,7 +122,7 @@ class Reservations:
         return [
             gate
             for gate, lease in self._leased.items()
-            if now > lease.renewed_at + LEASE / 5
+            if now > lease.renewed_at + RENEW_AFTER * term_of(LEASE)
             or (lease.permits > gate.used(now) and not (lease.fresh and now < gate.reserved_until))
         ]
 
@@ -202,8 +203,9 @@ class Reservations:
             return [self._claim(gate, now, more)]
         name, used = _digest(self._scope_of(gate.limit), "running", gate.key), gate.used(now)
         wanted = lease.wanted if more and (lease.waits or not lease.contended) else 0
-        room, lasts = gate.limit.count - used, self._valid + LEASE
-        claims = [RateClaim(name=name, room=int(room), wanted=wanted, lasts=lasts, counts=[used], seconds=[LEASE])]
+        term = term_of(LEASE)
+        room, lasts = gate.limit.count - used, self._valid + term
+        claims = [RateClaim(name=name, room=int(room), wanted=wanted, lasts=lasts, counts=[used], seconds=[term])]
         if lease.waits or (lease.permits and (more or used)):
             counts, seconds = [int(more and lease.waits)], [3 * _POLL]
             claims.append(RateClaim(name=f"{name}-", room=0, wanted=0, lasts=0.0, counts=counts, seconds=seconds))

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
+import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
@@ -30,7 +30,6 @@ class Leases:
         self.out = OpenRows[SharedDelivery]()
         self.renewer = Renewer(self, self.out, lease, self._lost, self._check)
         self.losses = 0
-        self._valid_until = math.inf
         self._replica.on_reset.append(self._verify)
         self.renewer.start()
 
@@ -40,19 +39,15 @@ class Leases:
         if earlier := [rows[one.id] for one in deliveries if one.id in rows]:
             self.out.lose(earlier)
         self.out.add(deliveries)
-        if deliveries[0].claim.until < self._valid_until:
+        if deliveries[0].claim.until - time.monotonic() < 3 * self.renewer.turn:  # the answer was slow
             self._check()
 
     def check_if_due(self) -> None:
         """Find lost deliveries, before the next ones of their keys are added."""
-        if asyncio.get_running_loop().time() > self._valid_until:
-            self._check()
+        self.renewer.check()
 
     def _check(self) -> None:
-        now = asyncio.get_running_loop().time()
-        self._lost(self.out.lose(self.out.overdue(now)))
-        self._valid_until = self.out.soonest()
-        self._subscription.pump.claims_valid_for(self._valid_until - now, self._check)
+        self.renewer.lose_lapsed(self._subscription.pump)
 
     def _verify(self) -> None:
         standing = self._replica.machine.standing
@@ -72,6 +67,7 @@ class Leases:
         """Give up the other messages of these keys, whose leases may be younger."""
         lanes = {one.lane for one in lost} - {None}
         self.give_up([one for one in self.out.rows.values() if one.lane in lanes])
+        self._subscription.pump.cancel_ordered(lambda one: one.lost)
         self._freed()
 
     def give_up(self, deliveries: Sequence[SharedDelivery]) -> list[SharedDelivery]:

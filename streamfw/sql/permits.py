@@ -21,6 +21,7 @@ from typing import Final, cast
 from streamfw.broker import Health, Subscription, Waiting
 from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.leases.rows import Claim, RowId, new_token
+from streamfw.brokerkit.leases.term import RENEW_AFTER
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerClosed, BrokerError
 from streamfw.limit import Permits
@@ -83,7 +84,7 @@ class _Member:
         used, sent = max(self._permits.in_use, self.allowed), time.monotonic()
         look = partial(self._shares, used=used)
         stored, permits, fair = await self._database.read(look)
-        if stored != permits or self.until - sent < self._lease * 2 / 3:
+        if stored != permits or self.until - sent < (1 - RENEW_AFTER / 2) * self._lease:
             stored, permits, fair = await self._database.renew(partial(self._renew, used=used), look)
             self.until = sent + self._lease
         self.allow(min(stored or 0, permits, fair))
@@ -121,7 +122,7 @@ class Limited(RowSource):
 
     async def _share(self) -> None:
         while True:
-            await asyncio.sleep(min(self._poll, self._lease / 6))
+            await asyncio.sleep(min(self._poll, RENEW_AFTER / 2 * self._lease))
             before = self._member.allowed
             try:
                 await self._member.exchange()

@@ -30,6 +30,7 @@ from contextlib import suppress
 
 from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.leases.rows import OpenRows, new_token
+from streamfw.brokerkit.leases.term import RENEW_AFTER, VALID_FOR, retry_pause
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerClosed, BrokerError
 from streamfw.limit import Permits
@@ -171,7 +172,7 @@ class Shards:
                 return
             except BrokerError as error:
                 self.trouble.failed(error)
-                self._renew_at = loop.time() + min(1.0, self._lease / 10)
+                self._renew_at = loop.time() + retry_pause(self._lease)
             rested = loop.time() + _SOON
             pause = min(2 * pause, self._poll) if self._leaving else math.inf
             await self._wait(min(pause, self._renew_at - loop.time()))
@@ -191,7 +192,7 @@ class Shards:
         gone = self._emptied()
         kept, known, sent = self._mine & ~_bits(gone), self.token, loop.time()
         token = known or self._asked
-        self._renew_at = self._upkeep.next(sent, self._lease / 3)
+        self._renew_at = self._upkeep.next(sent, RENEW_AFTER * self._lease)
         total, used = None, 0
         if self._permits is not None:
             total, used = self._permits.total, max(self._permits.in_use, self._fairly_allowed)
@@ -213,7 +214,7 @@ class Shards:
         self._allow(allowed, fairly)
         for shard in gone:
             del self._leaving[shard]
-        self._mine, self._until, self.token = mine, sent + self._lease, token
+        self._mine, self._until, self.token = mine, sent + VALID_FOR * self._lease, token
         if gained:
             self._gained()
         if gone or returned or not known:

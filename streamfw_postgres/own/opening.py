@@ -12,6 +12,7 @@ import asyncpg
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.leases.table import DEAD, DONE, RETRY, Ending
+from streamfw.brokerkit.leases.term import term_of
 from streamfw.errors import BrokerRefused
 from streamfw.outcome import DeadLetter
 from streamfw.tables import QueueTable
@@ -81,7 +82,7 @@ class OwnTables:
             SharedConnection(f"renewing in {name}", self.renewing),
         )
         columns = await self._columns(reading, sql, self._decoders.get((subscription.name, subscription.group)))
-        lease, schema = float(table.lease or host.settings.lease), host.settings.schema
+        lease, schema = term_of(table.lease or host.settings.lease), host.settings.schema
         own = OwnRows(
             sql, columns, subscription, roles, schema, host.statements.ensure_queue, lease, host.settings.poll
         )
@@ -92,13 +93,14 @@ class OwnTables:
         """Return a source that has not begun. Raises `BrokerError`."""
         own, host, settings = await self.rows(subscription, table), self._host, self._host.settings
         lease = float(table.lease or settings.lease)
+        term, idle = term_of(lease), max(lease, IDLE)
         if table.form == "lease":
-            return OwnLeaseSource(host, subscription, own, lease)
+            return OwnLeaseSource(host, subscription, own, term)
         if table.form == "rowlock":
             most = claims_of(subscription, settings.pool_size)
-            return OwnLockSource(host, subscription, own, lease, max(lease, IDLE), self.sessions, most)
-        locks = AdvisoryLocks(subscription, self._database.connect_direct, self.sessions, max(lease, IDLE))
-        return OwnAdvisorySource(host, subscription, own, lease, locks)
+            return OwnLockSource(host, subscription, own, term, idle, self.sessions, most)
+        locks = AdvisoryLocks(subscription, self._database.connect_direct, self.sessions, idle)
+        return OwnAdvisorySource(host, subscription, own, term, locks)
 
     async def _columns(self, role: SharedConnection, sql: TableSql, decoder: object) -> dict[str, str]:
         """Return the columns of the body, with their types. Those that the handler ignores are not read."""

@@ -19,6 +19,7 @@ from streamfw.brokerkit.leases.claims import Claimed, Claims
 from streamfw.brokerkit.leases.outcomes import Outcomes
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.leases.source import Home, TableSource
+from streamfw.brokerkit.leases.term import term_of
 from streamfw_redis.client import Client
 from streamfw_redis.layout import content_of, text
 from streamfw_redis.settings import Settings
@@ -40,7 +41,7 @@ class StreamClaims(Claims[Entry]):
     ordered source has lost entries, and no later one may be delivered before they are back."""
 
     def __init__(self, table: Pending, outcomes: Outcomes[Entry], subscription: Subscription, s: Settings) -> None:
-        super().__init__(table, table.out, outcomes, subscription, s.lease, s.max_body)
+        super().__init__(table, table.out, outcomes, subscription, term_of(s.lease), s.max_body)
         self._pending, self._poll, self._sweep_at = table, s.poll, 0.0
         self._ordered = subscription.ordered_by is not None
         self.rest: tuple[int, Sequence[bytes]] | None = None
@@ -134,7 +135,7 @@ class StreamSource(TableSource[Entry]):
         self._watcher, self._standby, self._pending = watcher, standby, Pending(client, subscription, settings)
         self._last_ids: Sequence[bytes] = ()  # the group's, at the last claim
         self._losses = 0  # claims in a row which have found that another process was first
-        super().__init__(home, subscription, self._pending, settings.lease, settings.poll)
+        super().__init__(home, subscription, self._pending, term_of(settings.lease), settings.poll)
         self._pending.out = self.out
         self._claimer = StreamClaims(self._pending, self._outcomes, subscription, settings)
 

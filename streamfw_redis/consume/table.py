@@ -11,6 +11,7 @@ from typing import Any, Final, cast
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.rows import LeasedDelivery, OpenRows, RowId, Version
 from streamfw.brokerkit.leases.table import BACK, DEAD, DONE, RETRY, Ending, Failure, letter_headers
+from streamfw.brokerkit.leases.term import term_of
 from streamfw.errors import BrokerError, BrokerRefused
 from streamfw_redis.client import Argument, Client, Script
 from streamfw_redis.errors import Cut
@@ -48,7 +49,8 @@ class Pending:
         self.keys = group_keys(subscription.name, subscription.group)
         self._script_keys = script_keys(subscription.name, subscription.group)
         self._who = raw(subscription.group), f"{subscription.member or 'streamfw'}-{secrets.token_hex(6)}"
-        self._times = math.ceil(settings.lease * 1000), math.ceil(max(settings.lease, 3 * settings.poll) * 1000)
+        term = term_of(settings.lease)
+        self._times = math.ceil(term * 1000), math.ceil(max(term, 3 * settings.poll) * 1000)
         self.epoch = 0
         self.others = 0  # processes of the group besides this one, at the last sweep
         self._groups: list[bytes] = []  # streamfw's groups of the stream, at the last sweep

@@ -1,8 +1,11 @@
-"""Renews the leases of a source's rows, in one statement, at half of their time.
+"""Renews the leases of a source's rows, in one statement; `term` has the times.
 
 A row that could not be renewed is either locked and still ours (a handler's transaction, or another session), or lost.
-If the database is unreachable until a lease has ended by our clock, the row is lost as well, because another process
-may have it.
+If a lease ends by our clock, the row is lost as well, because another process may have it.
+
+An outage that outlasts the leases is often one of all processes. So a row whose handler has begun stays open, and is
+renewed afterwards if it still has our token. Each process that has seen such an outage waits for those renewals before
+it claims. A row in a lane cannot stay, because its handler would overlap another one if only we were cut off.
 """
 
 from __future__ import annotations
@@ -11,19 +14,42 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Sequence
-from typing import Generic
+from typing import Final, Generic
 
-from streamfw.broker import PumpControl
+from streamfw.broker import Delivery, PumpControl
 from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerClosed, BrokerError
 
 from .rows import Claim, HeldLeases, OpenRows, Row
+from .term import RENEW_AFTER, VALID_FOR, retry_pause
+
+_LONGEST_GRACE: Final = 5.0  # seconds
+
+
+class Outage:
+    """Tells until when claims wait after a long outage: `grace_until`, by the monotonic clock."""
+
+    def __init__(self, term: float) -> None:
+        self._term = term
+        self._since = math.inf
+        self.grace_until = -math.inf
+
+    def failed(self) -> None:
+        """Note that the server was not reached."""
+        self._since = min(self._since, time.monotonic())
+
+    def ended(self) -> None:
+        """Note that it was. Half of a term counts as long, because an outage is noticed only after a timeout."""
+        now = time.monotonic()
+        if now - self._since > self._term / 2:
+            self.grace_until = now + min(_LONGEST_GRACE, self._term / 4)
+        self._since = math.inf
 
 
 class Renewer(Generic[Row]):
-    """Renews open rows. `lost` is called with lost deliveries, which are already marked. `look` is called every `turn`
-    seconds while there are any, and has to call `lose_lapsed`."""
+    """Renews open rows for `lease` seconds, their term. `lost` is called with lost deliveries, which are already
+    marked. `look` is called at least every `turn` seconds while there are any, and has to call `lose_lapsed`."""
 
     def __init__(
         self,
@@ -35,6 +61,12 @@ class Renewer(Generic[Row]):
     ) -> None:
         self._table, self._out, self._lease, self._lost, self._look = table, out, lease, lost, look
         self.trouble = Trouble(table.log, "renewing leases")
+        self.outage = Outage(lease)
+        self.lapsed: list[Row] = []
+        """Rows that stay open during an outage, although their leases have ended."""
+        self.settling: Callable[[], Sequence[Delivery]] = tuple
+        """Returns the deliveries whose outcomes are being written."""
+        self._margin = (1 - VALID_FOR) * lease
         self.turn = max(0.1, lease / 10)
         self._valid_until, self._looked_at = math.inf, time.monotonic()
         self._tasks: list[asyncio.Task[None]] = []
@@ -70,10 +102,21 @@ class Renewer(Generic[Row]):
     def lose_lapsed(self, pump: PumpControl, by_lease: bool = True, until: float = math.inf) -> None:
         """Lose rows whose lease has ended by our clock. The pump may start the rest for two turns, or `until`."""
         now = self._looked_at = time.monotonic()  # not loop time, which uvloop does not update within an iteration
-        if by_lease and (overdue := self._out.overdue(now)):
-            self._lost(self._out.lose(overdue))
-        self._valid_until = min(now + 2 * self.turn, until, self._out.soonest() if by_lease else until)
+        if by_lease:
+            self._lose_overdue(pump, now + self._margin)
+            until = min(until, self._out.soonest(after=now + self._margin) - self._margin)
+        self._valid_until = min(now + 2 * self.turn, until)
         pump.claims_valid_for(self._valid_until - now, self._look)
+
+    def _lose_overdue(self, pump: PumpControl, by: float) -> None:
+        overdue, self.lapsed = self._out.overdue(by), []
+        if overdue and self.trouble.text:
+            queued = set(map(id, pump.not_yet_begun()))
+            stay = set(map(id, (*pump.at_work(), *self.settling()))) - queued
+            self.lapsed = [row for row in overdue if row.lane is None and id(row) in stay]
+            overdue = [row for row in overdue if row.lane is not None or id(row) not in stay]
+        if overdue:
+            self._lost(self._out.lose(overdue))
 
     async def _any_rows(self) -> None:
         if not self._out.rows:
@@ -81,27 +124,31 @@ class Renewer(Generic[Row]):
             await self._out.added.wait()
 
     async def _renewing(self) -> None:
-        wait = pause = self._lease / 2
+        wait = pause = RENEW_AFTER * self._lease
         while True:
             if not self.trouble.text:
                 await self._any_rows()
             await asyncio.sleep(wait)
             try:
-                wait = pause if await self.renew() else self._lease / 10
+                has_all = await self.renew()
                 self.trouble.worked()
+                self.outage.ended()
+                now = time.monotonic()
+                due = self._out.soonest(after=now + self._lease - pause) - self._lease + pause
+                wait = min(pause if has_all else pause / 2, due - now)
             except BrokerClosed:
                 return
             except BrokerError as error:
-                wait = min(1.0, self._lease / 10)
+                wait = retry_pause(self._lease)
+                self.outage.failed()
                 self.trouble.failed(error)
 
     async def renew(self) -> bool:
-        """Renew all leases with less than three quarters of their time left. Return False if some rows were locked, so
-        try again soon."""
+        """Renew the leases that are due, and those that are half-way there. Return False if some rows were locked."""
         loop = asyncio.get_running_loop()
         sent = loop.time()
         held = self._out.held
-        soon = sent + 0.75 * self._lease
+        soon = sent + (1 - RENEW_AFTER / 2) * self._lease
         old = [d for d in self._out.rows.values() if d.claim.leased and d.claim.until < soon and d.id not in held]
         if not old and not self.trouble.text:  # otherwise the rows were lost in an outage, which may still last
             return True
@@ -124,5 +171,6 @@ class Renewer(Generic[Row]):
         lease."""
         while True:
             await self._any_rows()
-            await asyncio.sleep(self.turn)
+            left = self._valid_until - time.monotonic()
+            await asyncio.sleep(min(self.turn, left) if left > 0 else self.turn)
             self._look()

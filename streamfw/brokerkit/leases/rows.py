@@ -17,7 +17,7 @@ Row = TypeVar("Row", bound="LeasedDelivery")
 _Row = TypeVar("_Row", bound="LeasedDelivery", contravariant=True)
 RowId: TypeAlias = Hashable
 Version = tuple[str, float | None]  # message id and timestamp
-# The renewal comes at half of the lease, and a statement's timeout must fit into the rest.
+# A renewal has a tenth of the term; see `term`.
 SHORTEST, LONGEST = 1.0, 86400.0
 _MANY = 32  # open rows of one key
 
@@ -138,9 +138,10 @@ class OpenRows(Generic[Row]):
         """Return the rows whose lease has ended by our clock."""
         return [d for d in self.rows.values() if d.claim.until < now and d.id not in self.held]
 
-    def soonest(self) -> float:
-        """Return when the first lease ends by our clock."""
-        return min([d.claim.until for d in self.rows.values() if d.id not in self.held], default=math.inf)
+    def soonest(self, after: float = -math.inf) -> float:
+        """Return when the first lease ends by our clock, of those that do not end before `after`."""
+        ends = [d.claim.until for d in self.rows.values() if d.claim.until >= after and d.id not in self.held]
+        return min(ends, default=math.inf)
 
     def tokens(self) -> list[int]:
         """Return the tokens of all open rows."""

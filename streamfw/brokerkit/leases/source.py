@@ -46,7 +46,7 @@ class Home(Protocol):
 
 
 class TableSource(Source, Generic[Row]):
-    """One subscription to a table. A subclass sets `_claimer`. `lease` and `poll` are seconds."""
+    """One subscription to a table. A subclass sets `_claimer`. `lease` (see `term`) and `poll` are seconds."""
 
     _claimer: Claims[Row]
     _holds_lanes = False
@@ -67,6 +67,7 @@ class TableSource(Source, Generic[Row]):
         self._caught_up = False  # a claim was empty, and none has left rows behind since
         self._lost_unbegun: list[Row] = []  # lost before their handlers began
         self._lost_at_work = LostAtWork(self._free)
+        self._renewer.settling = lambda: [one.delivery for one in self._lost_at_work.settling]
         self._broken_lanes: set[Hashable] = set()  # that have lost or returned rows since the last claim
         self._put_back = PutBack(self._store)
         self._lease, self._has_long_pause = lease, False
@@ -99,6 +100,7 @@ class TableSource(Source, Generic[Row]):
                 batch = await self._step(limit, max_bytes)
             except BrokerError:
                 self._check_open()  # closing may have cut the statement off
+                self._renewer.outage.failed()
                 raise
             if batch:
                 return batch
@@ -113,6 +115,9 @@ class TableSource(Source, Generic[Row]):
             return ()
         if self.isolation.waiting:
             return await self._deliver_suspects()
+        if (grace := self._renewer.outage.grace_until - time.monotonic()) > 0:
+            await self._idle(loop.time() + grace)
+            return ()
         if self._claimer.full:
             until = loop.time() + self._poll
             await self._idle(until)
@@ -229,7 +234,8 @@ class TableSource(Source, Generic[Row]):
     def _spared(self) -> Mapping[RowId, str | None]:
         """See `Claims.spared`: lost rows that this process has handled, or still handles."""
         self._renewer.check()
-        return dict.fromkeys(self._outcomes.late) | self._lost_at_work.spared(self.pump)
+        lapsed = {row.id: row.key for row in self._renewer.lapsed if self.out.rows.get(row.id) is row}
+        return dict.fromkeys(self._outcomes.late) | self._lost_at_work.spared(self.pump) | lapsed
 
     async def _deliver_suspects(self) -> Sequence[Delivery]:
         suspects = self.isolation.waiting
@@ -422,6 +428,7 @@ class TableSource(Source, Generic[Row]):
         """See `Source.reopen`. Rows stay valid as long as their leases last."""
         self._check_open()
         await self._register()  # the server may be another one, after a restore or a failover
+        self._renewer.outage.ended()
         self._look = True
         self._lose_what_lapsed()
 
