@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
@@ -17,10 +18,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.sql.database import Work
 from streamfw.store.sql import Lender, Loan
+from streamfw.store.time_limits import limit_reached
 from streamfw.store.watch import StatementWatch
 
 from .drivers import LentLink
-from .errors import number
+from .errors import DRIVER_ERRORS, number
 from .link import Link
 from .pool import Pool
 from .session import USUAL, MySqlSession
@@ -39,7 +41,11 @@ _LENT: Final = ("time_zone", "sql_mode", "character_set_results", "sql_safe_upda
 TO_OURS: Final = f"set {', '.join([f'@streamfw_{name} = @@{name}' for name in _LENT])}, {UTC}, {USUAL}"
 FROM_OURS: Final = f"set {', '.join([f'{name} = @streamfw_{name}' for name in _LENT])}"
 IDENTITY: Final = "concat_ws(' ', hex(database()), @@hostname, @@port, @@server_id)"
-_SESSION: Final = "select connection_id() + 0, substring_index(user(), '@', 1)"  # a proxy answers the plain call itself
+_OF_MARIADB: Final = ("idle_transaction_timeout", "idle_readonly_transaction_timeout", "idle_write_transaction_timeout")
+_LIMITS: Final = ("wait_timeout", *_OF_MARIADB)
+# A proxy answers a plain connection_id() itself.
+_SESSION: Final = f"""select connection_id() + 0, substring_index(user(), '@', 1),
+  @@wait_timeout /*M! , @@{", @@".join(_OF_MARIADB)} */"""
 _ENDED: Final = (1305, 1399, 1402, 1614)  # no savepoint; refused in an XA transaction; that was rolled back
 _NOT_YOURS: Final = (
     "the transaction of the message ended within its handler, by a deadlock or a statement: do not begin, commit, "
@@ -121,6 +127,7 @@ class HandlerTransaction(LongTransaction):
         super().__init__(database.handlers, (database.setup,))
         self._database, self._lender, self.watch = database, lender, StatementWatch()
         self._session: Sequence[Any] = ()
+        self._began = time.monotonic()
         if database.has_xa:
             name = f"'streamfw {os.urandom(12).hex()}'"
             self._before += (f"xa start {name}",)
@@ -158,6 +165,7 @@ class HandlerTransaction(LongTransaction):
             await self._borrow(self._lender)
         elif self._link is None:
             await self.connect()
+        self._began = time.monotonic()
         await self.run(first or nothing, ("savepoint streamfw",), (_SESSION,))
         self._session = self._answer.rows[0]
         self._database.silence.add(self.watch, self._probe)
@@ -177,7 +185,7 @@ class HandlerTransaction(LongTransaction):
         """See `SilenceCheck`. The sessions of other users are not listed."""
         sql = "select substring_index(user(), '@', 1), (select command = 'Sleep' and time >= ? "
         sql += "from information_schema.processlist where id = ?)"
-        session, user = self._session
+        session, user = self._session[:2]
         ((asking, idle),) = await self._database.rows(sql, [int(self._database.timeout / 2), session])
         if asking == user and idle != 0 and still_waits() and (link := self._link) is not None:
             with suppress(BrokerRefused):
@@ -188,10 +196,19 @@ class HandlerTransaction(LongTransaction):
     async def _kill(self) -> None:
         await self._database.rows(f"kill connection {self._session[0]:d}")
 
+    def _limit_reached(self) -> BrokerRefused | None:
+        """Explain a lost connection. MySQL has only the first of the limits."""
+        if self._link is None or not self._link.broken:
+            return None
+        return limit_reached("MySQL", dict(zip(_LIMITS, self._session[2:], strict=False)), self._began)
+
     def explained(self, error: Exception) -> BrokerError | None:
         """See `OpenTransaction.explained`."""
         if self.watch.cancelled:
             return None
+        from_driver = self.loan is not None or isinstance(error, DRIVER_ERRORS)
+        if from_driver and (limit := self._limit_reached()):
+            return limit
         if self._link is not None and self._link.broken and number(error.__cause__ or error):
             return BrokerUnavailable(f"MySQL: the connection of a handler's transaction was lost: {error!r:.300}")
         return BrokerRefused(_NOT_YOURS) if number(error.__cause__ or error) in _ENDED[1:] else None
@@ -202,6 +219,10 @@ class HandlerTransaction(LongTransaction):
             raise BrokerRefused(_CANCELLED)
         try:
             return await super().run(work, first, last)
+        except BrokerUnavailable as error:
+            if limit := self._limit_reached():
+                raise limit from error
+            raise
         except BrokerRefused as error:
             if number(error) not in _ENDED:
                 raise

@@ -21,10 +21,11 @@ from asyncpg.transaction import Transaction
 
 from streamfw.brokerkit.leases.rows import Claim, Version, new_token
 from streamfw.errors import BrokerError, BrokerRefused
+from streamfw.store.time_limits import limit_reached
 from streamfw_postgres.errors import DRIVER_ERRORS, translated
 from streamfw_postgres.sessions.dedicated import Cut
 from streamfw_postgres.sessions.pool import HandlerPool, end, is_ended
-from streamfw_postgres.sessions.settings import Pooled, begin, limit_reached
+from streamfw_postgres.sessions.settings import Pooled, begin
 from streamfw_postgres.sessions.shared import BorrowedConnection
 
 __all__ = [
@@ -269,7 +270,7 @@ class HandlerClaimConnection(ClaimConnection):
 
     def limit(self) -> BrokerRefused | None:
         """Return the error if the connection has ended because of a time limit of the database user."""
-        return limit_reached(self.limits, self._began) if is_ended(self.connection) else None
+        return limit_reached("Postgres", self.limits, self._began) if is_ended(self.connection) else None
 
     @contextmanager
     def deadline(self) -> Generator[None, None, None]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, cast
@@ -59,6 +59,7 @@ class HandlerPool:
         self._connect, self._url = connect, url
         self.size = size
         self.lenders: set[object] = set()  # ORMs that are known to use this database
+        self.limits: dict[object, Mapping[str, float]] = {}  # the time limits of their sessions, if known
         self.direct: set[object] = set()  # those whose connections know their process id; None stands for our own
         self.guards = True  # whether transactions for other brokers have `GUARD`
         self.silence = SilenceCheck(timeout)

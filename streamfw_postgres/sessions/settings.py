@@ -8,7 +8,6 @@ which restores the database user's own values. That costs no round trip, because
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from typing import Any, Final, Literal, TypeAlias
@@ -16,7 +15,7 @@ from typing import Any, Final, Literal, TypeAlias
 import asyncpg
 from asyncpg.transaction import Transaction
 
-from streamfw.errors import BrokerRefused, BrokerUnavailable
+from streamfw.errors import BrokerUnavailable
 from streamfw.store.watch import StatementWatch
 
 __all__ = [
@@ -28,7 +27,7 @@ __all__ = [
     "Session",
     "begin",
     "handler_cut",
-    "limit_reached",
+    "limits_of",
     "open_session",
     "own_settings",
     "statement_settings",
@@ -62,6 +61,7 @@ _ASK: Final = f"""
 select array(select pg_catalog.current_setting(n) from pg_catalog.unnest($1::text[]) n),
   array(select (select s.setting::int8 from pg_catalog.pg_settings s where s.name = n)
     from pg_catalog.unnest(array{list(_LIMITS)!r}) n)"""
+_ASK_LIMITS: Final = f"select name, setting::int8 from pg_catalog.pg_settings where name in {_LIMITS!r}"
 
 
 def own_settings(timeout: float) -> dict[str, str]:
@@ -160,20 +160,15 @@ class Session(asyncpg.Connection):
         self.limits = {name: ms / 1000 for name, ms in zip(_LIMITS, limits, strict=True) if ms}
 
 
-def limit_reached(limits: Mapping[str, float], began: float) -> BrokerRefused | None:
-    """Return an error if the server has ended a transaction because of one of the user's time limits.
-
-    `began` is monotonic time. We cannot read the server's message, because it arrives while nobody listens. So the
-    elapsed time decides.
-    """
-    seconds = time.monotonic() - began
-    name = next((name for name, limit in limits.items() if seconds >= limit), None)
-    if name is None:
-        return None
-    return BrokerRefused(
-        f"Postgres: the server ended a handler's transaction after {seconds:.1f} s: {name}={limits[name]:g} s is set "
-        "for its role. The handler has to be faster, or the setting longer"
-    )
+async def limits_of(link: Pooled) -> dict[str, float]:
+    """Return the time limits of an ORM's session, in seconds by name. A pooler needs a transaction for the query."""
+    is_idle = not link.is_in_transaction()
+    if is_idle:
+        await link.execute("begin")
+    rows = await link.fetch(_ASK_LIMITS)
+    if is_idle:
+        await link.execute("rollback")
+    return {name: ms / 1000 for name, ms in rows if ms}
 
 
 def handler_cut(error: object) -> BrokerUnavailable:

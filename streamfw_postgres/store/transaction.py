@@ -13,15 +13,16 @@ import asyncpg
 from asyncpg.transaction import Transaction, TransactionState
 
 from streamfw.broker import UnitOfWork
-from streamfw.errors import BrokerRefused, BrokerUnavailable, PublishError
+from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, PublishError
 from streamfw.message import Outgoing
 from streamfw.outcome import Ack, Outcome
 from streamfw.store.sql import is_outdated_plan
+from streamfw.store.time_limits import limit_reached
 from streamfw.store.watch import LOCK_WAIT, StatementWatch
 from streamfw.unit_of_work import refusals
 from streamfw_postgres.errors import DRIVER_ERRORS, translated
 from streamfw_postgres.sessions.pool import HandlerPool, end, is_ended
-from streamfw_postgres.sessions.settings import NOT_YOURS, Isolation, Pooled, handler_cut, limit_reached
+from streamfw_postgres.sessions.settings import NOT_YOURS, Isolation, Pooled, handler_cut, limits_of
 from streamfw_postgres.sessions.silence import has_real_pid
 
 from .lending import link_of, refuse_standby, require_same_database
@@ -175,6 +176,10 @@ class PooledTransaction(PostgresUnit):
                 if await has_real_pid(self.link):
                     pool.direct.add(lender)
                 pool.lenders.add(lender)
+            if lender is not None:
+                if lender not in pool.limits:
+                    pool.limits[lender] = await limits_of(self.link)
+                self._limits = pool.limits[lender]
             script: list[Statement] = []
             if not self.link.is_in_transaction():  # a listener of an engine may have begun
                 script.append(f"begin isolation level {isolation.replace('_', ' ')}")
@@ -248,7 +253,7 @@ class PooledTransaction(PostgresUnit):
         except (asyncpg.InvalidCursorNameError, asyncpg.InFailedSQLTransactionError) as error:
             raise BrokerRefused(_ENDED) from error
         except DRIVER_ERRORS as error:
-            limit = limit_reached(self._limits, self._began) if is_ended(link) else None
+            limit = self._limit_reached() if is_ended(link) else None
             raise limit or translated(error, "committing a handler's transaction") from error
         except asyncio.CancelledError:
             end(link)  # or the request to cancel could hit the next transaction
@@ -256,6 +261,11 @@ class PooledTransaction(PostgresUnit):
         finally:
             deadline.cancel()
             await self._leave()
+
+    def _limit_reached(self) -> BrokerRefused | None:
+        """Explain a lost connection. The ORM's next one is asked for its limits, which may have changed."""
+        self._pool.limits.pop(self.terms.lender, None)
+        return limit_reached("Postgres", self._limits, self._began)
 
     def _after_commit(self) -> None:
         self._publisher.committed()
@@ -303,14 +313,17 @@ class PooledTransaction(PostgresUnit):
         if not self._open:
             return
         lost = isinstance(error, DRIVER_ERRORS if self.loan is None else Exception) and is_ended(self.link)
+        publish_was_cut = isinstance(error, BrokerError | PublishError) and is_ended(self.link)
         self._drop_outdated(error)
         await self._leave()
         too_late = getattr(getattr(error, "__cause__", None) or error, "sqlstate", None) == "25001"
         if too_late and "SET TRANSACTION" in str(error) and self._guarded and type(self) is PooledTransaction:
             self._pool.guards = False  # the guard counts as the first query
             raise BrokerUnavailable(_SETS_ISOLATION) from error
+        if (lost or publish_was_cut) and (limit := self._limit_reached()):
+            raise limit from error
         if lost:
-            raise limit_reached(self._limits, self._began) or handler_cut(str(error).partition("\n")[0]) from error
+            raise handler_cut(str(error).partition("\n")[0]) from error
 
 
 def forget_transaction(link: Pooled) -> None:

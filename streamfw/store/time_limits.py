@@ -1,0 +1,31 @@
+"""Time limits by which a database ends the transaction of a handler.
+
+Such an end is a failed attempt, because the handler would take as long again. Any other lost connection is an outage,
+which uses no attempt.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+
+from streamfw.errors import BrokerRefused
+
+__all__ = ["limit_reached"]
+
+
+def limit_reached(server: str, limits: Mapping[str, float], began: float) -> BrokerRefused | None:
+    """Return an error if a transaction has lost its connection after one of its session's `limits`, in seconds by name.
+
+    `began` is monotonic time. The server's own message arrives while nobody listens, if it sends one. So the elapsed
+    time decides.
+    """
+    seconds = time.monotonic() - began
+    passed = sorted((limit, name) for name, limit in limits.items() if 0 < limit <= seconds)
+    if not passed:
+        return None
+    settings = " and ".join(f"{name}={limit:g} s" for limit, name in passed)
+    return BrokerRefused(
+        f"{server}: the server ended a handler's transaction after {seconds:.1f} s: its session has {settings}. "
+        "The handler has to be faster, or the setting longer"
+    )

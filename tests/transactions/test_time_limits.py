@@ -1,0 +1,110 @@
+"""A transaction that a time limit of the server has ended is a failed attempt, and its error names the limit."""
+
+import asyncio
+import time
+
+import pytest
+
+from streamfw import App
+from streamfw.message import ERROR
+from tests.helpers import eventually
+from tests.services import mysql as mysql_services
+
+from .sites import KINDS, Site
+
+THEN = ("returns", "writes", "publishes")  # the end is noticed by our commit, the handler's statement, or its publish
+
+
+async def assert_fails_twice(site, kind, in_store, limit, seconds, **options):
+    began = []
+
+    async def work(number, access):
+        began.append(number)
+        if kind in ("session", "django"):
+            time.sleep(seconds)  # noqa: ASYNC251, in a thread
+        else:
+            await asyncio.sleep(seconds)
+        if THEN[number] == "writes":
+            await access.execute(f"insert into sale values ({number})")
+        elif THEN[number] == "publishes":
+            await access.publish(number)
+
+    if in_store:
+        brokers, options = {"default": "memory://", "db": site.with_options()}, {"transactional": "db", **options}
+    else:
+        brokers = {"default": site.with_options()}
+    async with site.subscriber(kind, work, attempts=2, workers=3, **options) as (handler, components):
+        numbers = [0, 1] if in_store else [0, 1, 2]
+        async with App(handler, brokers=brokers, components=components).running() as app:
+            await app.publish_many("orders", numbers)
+            dead = await app.connection().dead_letters("orders.dead")
+
+            async def all_dead():
+                return len(await dead.list()) == len(numbers)
+
+            await eventually(all_dead)
+            errors = [letter.headers[ERROR] for letter in await dead.list()]
+    assert sorted(began) == sorted(2 * numbers)
+    assert all(limit in error for error in errors), errors
+    assert site.sales() == []
+
+
+def case(*values, quick=False):
+    return pytest.param(*values, marks=() if quick else pytest.mark.soak)
+
+
+@pytest.mark.parametrize("site", ["postgres"], indirect=True)
+@pytest.mark.parametrize(
+    ("kind", "in_store", "limit"),
+    [
+        case(kind, in_store, limit, quick=(kind, in_store) in quick)
+        for limit, quick in {
+            "idle_in_transaction_session_timeout": [("async session", False)],
+            "transaction_timeout": [("django", True)],
+        }.items()
+        for kind in KINDS
+        for in_store in (False, True)
+    ],
+)
+async def test_on_postgres(site, kind, in_store, limit):
+    site.sql(f"alter database \"{site.server.database}\" set {limit} = '1s'")
+    await assert_fails_twice(site, kind, in_store, f"{limit}=1 s", 1.3)
+
+
+@pytest.mark.parametrize("site", ["mysql"], indirect=True)
+@pytest.mark.parametrize(
+    ("kind", "in_store"), [case("session", False, quick=True), case("session", True), case("async session", False)]
+)
+async def test_the_wait_timeout_of_an_engine(site, kind, in_store):
+    engine = {"connect_args": {"init_command": "set wait_timeout = 1"}, "pool_pre_ping": True}
+    await assert_fails_twice(site, kind, in_store, "wait_timeout=1 s", 1.5, engine_options=engine)
+
+
+@pytest.fixture(scope="module")
+def impatient(services_directory):
+    """A server that ends idle transactions, and the name of its limit. MySQL has only that for all idle sessions."""
+    with mysql_services.own(services_directory) as server:
+        is_mariadb = "MariaDB" in server.facts.sql("select version()")[0][0]
+        limit = "idle_transaction_timeout" if is_mariadb else "wait_timeout"
+        server.facts.sql(f"set global {limit} = 2")
+        yield server.facts, limit
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("in_store", [False, True])
+@pytest.mark.parametrize("kind", KINDS)
+async def test_a_limit_of_a_mysql_server(impatient, kind, in_store):
+    server, limit = impatient
+    with server.temporary() as database:
+        site = Site("mysql", database)
+        if kind == "raw" and limit == "wait_timeout":  # our own connections replace it
+
+            async def work(number, access):
+                await asyncio.sleep(2.5)
+                await access.write(number)
+
+            async with site.subscriber(kind, work, attempts=1) as (handler, _):
+                await site.handled(App(handler, broker=site.with_options()), [1])
+            assert site.sales() == [1]
+            return
+        await assert_fails_twice(site, kind, in_store, f"{limit}=2 s", 2.5, engine_options={"pool_pre_ping": True})
