@@ -41,6 +41,7 @@ class Plan:
     - `drain`: its drain timeout.
     - `beside`: it has a second broker: "sqlite" with the same handler, or "full", which gets the handler's results.
     - `jobs`: its messages have records. A broker that cannot keep them gets a store.
+    - `thread`: its handler is a `def` function.
     """
 
     form: str
@@ -53,6 +54,7 @@ class Plan:
     beside: str = ""
     drain: float = 120
     jobs: bool = False
+    thread: bool = False
 
     async def serve(self, stop):
         await serve(self, stop)
@@ -100,6 +102,11 @@ class Service:
             await self._handle(item, attempt, group)
             return item.number
 
+        def handle_in_thread(item: Item, attempt: Annotated[int, Attempt]) -> int:
+            return asyncio.run(handle(item, attempt))
+
+        if self._plan.thread:
+            return handle_in_thread
         return handle
 
     def _batch_handler(self, group):
