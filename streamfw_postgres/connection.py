@@ -24,7 +24,7 @@ from streamfw.store.transactions import Transactions
 from streamfw.tables import QueueTable
 from streamfw.tables.decoding import RowBodies
 from streamfw.tables.locked import LockedSource
-from streamfw.tables.routes import TableRoutes
+from streamfw.tables.routes import FindsTables, TableRoutes
 from streamfw.tables.source import RowSource
 from streamfw_postgres.advisory.locks import AdvisoryLocks
 from streamfw_postgres.advisory.source import AdvisorySource
@@ -106,6 +106,7 @@ class PostgresConnection(
     PostgresRateStore,
     Transactions,
     Emitting,
+    FindsTables,
     Connection,
 ):
     """Created by `PostgresBroker`. Publishing, listening and renewing have a session each. All other statements share
@@ -282,6 +283,16 @@ class PostgresConnection(
             return await self._open(subscription)
         async with self._opening:
             return await self._log.open(subscription)
+
+    async def has_table(self, table: QueueTable) -> bool:
+        """See `FindsTables.has_table`."""
+        try:
+            await self.own_tables.shape(table)
+        except BrokerRefused as error:
+            if error.transient:
+                raise
+            return False
+        return True
 
     async def create_group(self, subscription: Subscription, among: Sequence[Subscription]) -> str | None:
         """See `Connection.create_group`."""

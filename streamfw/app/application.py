@@ -10,7 +10,7 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -56,6 +56,7 @@ from .forgotten import Handlers, second_copy
 from .groups import Group, create_groups
 from .run import AppRun, subscribers_named
 from .snapshot import snapshot_of
+from .table_search import tables_in_store
 
 __all__ = ["App", "AppHealth"]
 
@@ -159,6 +160,7 @@ class App:
         self._settings: Settings | None = None
         self._current: AppRun | None = None
         self._lock = SetupLock()  # for the three above: threads may make their first calls at once
+        self._tables_in_store = frozenset[str]()
         self._process = 0  # the one that has begun `_current`
         self._outdated = False  # the app was changed while it runs
         self._on_connect: Callable[[str, Connection], None] | None = None  # for tests, which record what is published
@@ -210,7 +212,7 @@ class App:
         with self._lock.here():
             self._outdated = self._current is not None
             if not self._outdated:
-                self._built = None
+                self._built, self._tables_in_store = None, frozenset()
 
     def broker(self, name: str = "default") -> Broker:
         """Return the broker with this name. Builds the app. Raises `NotRunning` for an unknown name."""
@@ -277,6 +279,7 @@ class App:
             forward=self.forward,
             connection=self._connection,
             inbox=self._inbox,
+            tables_in_store=self._tables_in_store,
         )
         builder = Builder(declaration, errors)
         for where, mistake in (*self._mistakes, *lifespan_mistakes(self._lifespan)):
@@ -331,7 +334,7 @@ class App:
         `Publisher.publish`."""
         if "using" in options:  # works without a running app
             self.build()
-        return await self._publish_path(broker).publish(name, payload, **options)
+        return await self._publish_path(broker, name).publish(name, payload, **options)
 
     async def publish_many(
         self,
@@ -345,7 +348,7 @@ class App:
         """Publish many payloads to `name` together. See `Publisher.publish_many`."""
         if "using" in options:
             self.build()
-        return await self._publish_path(broker).publish_many(name, payloads, key_of, options)
+        return await self._publish_path(broker, name).publish_many(name, payloads, key_of, options)
 
     async def publish_unique(
         self,
@@ -369,7 +372,9 @@ class App:
         """
         if "using" in options:
             self.build()
-        return await self._publish_path(broker).publish_unique(name, payload, unique_key, if_waiting, window, options)
+        return await self._publish_path(broker, name).publish_unique(
+            name, payload, unique_key, if_waiting, window, options
+        )
 
     async def cancel(
         self, name: str, *, message_id: str | None = None, unique_key: str | None = None, broker: str = "default"
@@ -379,7 +384,7 @@ class App:
         It is fast by key. By id, it reads everything that waits there. For databases and memory, and for delayed
         messages in an app with a `store`. Otherwise raises `Unsupported`.
         """
-        return await self._publish_path(broker).change(name, None, message_id, unique_key)
+        return await self._publish_path(broker, name).change(name, None, message_id, unique_key)
 
     async def reschedule(
         self,
@@ -394,7 +399,7 @@ class App:
         like `cancel`."""
         if not 0 <= delay < 10**9:
             raise ValueError(f"delay={delay!r}: seconds from now, from 0 to less than 1e9 (31 years)")
-        return await self._publish_path(broker).change(name, delay, message_id, unique_key)
+        return await self._publish_path(broker, name).change(name, delay, message_id, unique_key)
 
     async def request(
         self,
@@ -407,7 +412,7 @@ class App:
         **options: Unpack[PublishOptions],
     ) -> R:
         """Publish to `name` and return the reply of its handler, decoded as `reply`. See `Publisher.request`."""
-        return await self._publish_path(broker).request(name, payload, reply, timeout, **options)
+        return await self._publish_path(broker, name).request(name, payload, reply, timeout, **options)
 
     async def forward(
         self, messages: Sequence[Outgoing], *, broker: str = "default", ordered: bool = False
@@ -418,7 +423,16 @@ class App:
         With `ordered`, a message is sent when the one before it with the same key was accepted. After a failure, the
         later ones of that key are not sent, and their answer is `Unavailable`. Raises `NotRunning`.
         """
-        return await self._publish_path(broker).forward(messages, ordered)
+        path, built = self._publish_path(broker), self.build()
+        if not built.tables.moved or not messages:
+            return await path.forward(messages, ordered)
+        # A process that does not know a table, or where it is, has stored its rows for the default broker.
+        homes = [built.tables.broker_of(broker, one.name) for one in messages]
+        answers: dict[str, Iterator[PublishError | None]] = {}
+        for home in dict.fromkeys(homes):
+            some = [one for one, own in zip(messages, homes, strict=True) if own == home]
+            answers[home] = iter(await self._publish_path(home).forward(some, ordered))
+        return [next(answers[home]) for home in homes]
 
     async def fire(self, schedule: str | Callable[..., Any]) -> str | None:
         """Run periodic work now, in any process that has it. `schedule` is its function or its name. The app need not
@@ -433,11 +447,15 @@ class App:
         async with self.broker(one.broker).connect() as connection:
             return await fire_now(one, ScheduleStore.of(connection))
 
-    def _publish_path(self, name: str) -> PublishPath:
-        publish_path = self._built.publish_paths.get(name) if self._built is not None else None
+    def _publish_path(self, broker: str, name: str = "") -> PublishPath:
+        """Return the way of messages to `name` on `broker`. It may lead into a table of the store."""
+        built = self._built
+        if built is not None and built.tables.moved and isinstance(name, str):
+            broker = built.tables.broker_of(broker, name)
+        publish_path = built.publish_paths.get(broker) if built is not None else None
         if publish_path is None:
-            self._connection(name)  # raises if the broker is unknown or not connected
-            raise NotRunning(f"broker {name!r} is not connected")
+            self._connection(broker)  # raises if the broker is unknown or not connected
+            raise NotRunning(f"broker {broker!r} is not connected")
         return publish_path
 
     def _inbox(self, name: str) -> ReplyInbox:
@@ -468,7 +486,21 @@ class App:
 
         Return one result per subscriber. Raises what `build` raises, and `BrokerError`.
         """
-        return await create_groups(self.build(), {} if self._current is None else self._current.connections)
+        if self._current is not None:
+            return await create_groups(self.build(), self._current.connections)
+        return await create_groups(await self._located(), {})
+
+    async def _located(self) -> Built:
+        """Return the build, after asking the servers for the tables in doubt. Raises `BrokerError`."""
+        built = self.build()
+        if not built.tables.in_doubt or not (found := await tables_in_store(built)):
+            return built
+        with self._lock.here():
+            self._tables_in_store |= found
+            self._built = moved = self._new_build()
+        for before, after in zip(built.subscribers, moved.subscribers, strict=True):
+            after.paused = before.paused
+        return moved
 
     @asynccontextmanager
     async def running(
@@ -493,10 +525,14 @@ class App:
                 logger.log(level, "%s", text)
             open_state = None if self._lifespan is None else partial(open_lifespan, self._lifespan, self)
             self._process = os.getpid()
-            self._current = current = AppRun(
-                self, built, self.settings, open_state, on_failure, ends_process, self._on_connect
-            )
+
+            def new_run(built: Built) -> AppRun:
+                return AppRun(self, built, self.settings, open_state, on_failure, ends_process, self._on_connect)
+
+            self._current = current = new_run(built)
         try:
+            if built.tables.in_doubt:
+                self._current = current = new_run(await current.before_start("looking for its tables", self._located))
             async with current.running():
                 yield self
         finally:

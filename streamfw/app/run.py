@@ -151,12 +151,20 @@ class AppRun:
 
     # -- the beginning
 
+    async def before_start(self, what: str, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Return the result of `attempt`, and wait for its servers as the start would."""
+        self._begin_waiting()
+        return await self._patiently(what, attempt)
+
+    def _begin_waiting(self) -> None:
+        wait = self._settings.wait
+        self._patience = None if wait is None else asyncio.get_running_loop().time() + wait
+
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Connect, start, and drain at the end. Raises the error that ended a subscriber."""
         self._host = asyncio.current_task()
-        wait = self._settings.wait
-        self._patience = None if wait is None else asyncio.get_running_loop().time() + wait
+        self._begin_waiting()
         try:
             async with AsyncExitStack() as stack:
                 for name, broker in self._built.brokers.items():

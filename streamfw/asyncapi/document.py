@@ -129,7 +129,7 @@ class _Writer:
                 kinds = [kind for kind in returned(one.declaration.handler) if kind is not type(None)]
                 found[one.place_of(publishes)] += parts_of(_type_of(publishes) or Any) if kinds == [Any] else kinds
         for publisher in sorted(self._built.publishers, key=lambda one: repr(_type_of(one))):
-            found[publisher.broker, publisher.name] += parts_of(kind) if (kind := _type_of(publisher)) else ()
+            found[self._built.place_of(publisher)] += parts_of(kind) if (kind := _type_of(publisher)) else ()
         return {place: kinds or [Any] for place, kinds in found.items()}
 
     def _send(self, broker: str, name: str, kinds: Sequence[object]) -> None:
@@ -137,7 +137,7 @@ class _Writer:
         routes = self._built.publish_paths[broker].routes
         codec = None if routes and _is_row(routes.table_of(name)) else self._codec(broker)
         operation = {"action": "send", **self._on(channel, [self._message(k, codec, where, sent=True) for k in kinds])}
-        if any(one.requests for one in self._built.publishers if (one.broker, one.name) == (broker, name)):
+        if any(one.requests for one in self._built.publishers if self._built.place_of(one) == (broker, name)):
             operation["reply"] = self._reply(broker, channel, [Any], where)  # each request names the type
         operation |= bindings.sending(self._built.brokers[broker])
         self._operations[free_key(f"send.{channel}", self._operations)] = operation

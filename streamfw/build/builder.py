@@ -58,6 +58,7 @@ from .placement import placement_mistakes, run_elsewhere
 from .pools import Pools
 from .signature import Compiled, compile_call, returned
 from .store_use import StoreUse, store_mistakes
+from .table_homes import TableHomes
 from .table_routes import route_publisher, route_subscriber, routes_of
 from .transactions import TransactionUse, store_of
 from .wrappers import publishing
@@ -93,6 +94,7 @@ class Builder:
         used = components_among(self._middleware, self._publish_middleware, *(d.middleware for d in declared))
         parts = [self._app.outbox, *used, *components_among(self._components)]
         self._store = StoreUse(self._store_name(), self._brokers, declared, parts)
+        self._tables = TableHomes(self._brokers, self._store.name, self._app.tables_in_store)
         self._outbox = OutboxUse(self._app, self._brokers, self._store)
         for mistake in misplaced(self._components, used):
             self.wrong("components", mistake)
@@ -124,10 +126,13 @@ class Builder:
             self._outbox,
             self._connection,
         )
+        if self._jobs.keeper is not None:
+            self._jobs.keeper.sender.broker_of = self._tables.broker_of
         for mistake in self._outbox.mistakes():
             self.wrong("outbox", mistake)
         relays = self._outbox.relays()
         self._internal = [relay.handler for relay in relays]
+        declared = self._tables.placed(declared, has_default="default" in self._app.origins)
         declared = [*map(self._store.placed, declared), *relays]
         for name in self._settings.subscribers:
             if name not in (names := [_handler_name(d) for d in declared]):
@@ -154,8 +159,10 @@ class Builder:
                 self._bind(given, repr(given))
             else:
                 self.wrong("publishers", f"{given!r} is not a Publisher")
+        for publisher in self._publishers:  # now that all tables are known
+            publisher.bind(self._publish_paths[self._tables.broker_of(publisher.broker, publisher.name)])
         self._follow_routes(subscribers)
-        self._warnings += _unread(declared, subscribers, publishers) if not self._errors else ()
+        self._warnings += _unread(declared, subscribers, publishers, self._tables) if not self._errors else ()
         if self._errors:
             lines = "".join(f"\n  {number}. {located(error)}" for number, error in enumerate(self._errors, 1))
             raise ExceptionGroup(f"the app cannot be built:{lines}\n", self._errors)
@@ -167,6 +174,7 @@ class Builder:
             publish_paths=self._publish_paths,
             offload=self._offload,
             components=components,
+            tables=self._tables,
             origins=self._app.origins,
             warnings=self._warnings,
             store=self._store.name,
@@ -318,7 +326,8 @@ class Builder:
         journal = isinstance(subscription.source, Shared) and subscription.source.store == self._store.name
         supplied = {
             "transaction": d.marked,
-            "schedule": d.publishes_on not in (None, d.broker),
+            "schedule": d.schedule is not None and d.publishes_on not in (None, d.broker),
+            "table": d.schedule is None and d.publishes_on is not None,
             "journal": journal,
         }
         if self._store.name is not None:
@@ -450,11 +459,17 @@ class Builder:
             self._wrong(d, mistake)
         self._check_states(d, compiled)
         for parameter, (target, _) in compiled.publishers.items():
-            publisher = _publisher(target, d)
+            publisher = self._publisher(target, d)
             self._bind(publisher, f"{d.where}, parameter {parameter!r}")
             blocking = parameter in compiled.blocking
             compiled.bind(parameter, self._blocking(publisher) if blocking else publisher)
         return compiled
+
+    def _publisher(self, target: str | QueueTable | PublishTarget, d: Declaration) -> Publisher[Any]:
+        """Return a publisher for this app: to a name on the subscriber's broker, or like the given one."""
+        broker, name = self._tables.place_of(d, target)
+        table = target if isinstance(target, QueueTable) else getattr(target, "table", None)
+        return Publisher(table or name, broker=broker)
 
     def _blocking(self, publisher: Publisher[Any]) -> SyncPublisher[Any]:
         self._sync_publishers.append(SyncPublisher(publisher))
@@ -480,12 +495,16 @@ class Builder:
         if publisher.broker not in self._brokers:
             self._no_broker(where, publisher.broker)
             return
-        if publisher.requests and not self._brokers[publisher.broker].capabilities.replies:
-            url = self._brokers[publisher.broker].describe()
-            self.wrong(where, f"requests=True: broker {publisher.broker!r} ({url}) has no replies; use another for it")
-        for mistake in route_publisher(self._brokers[publisher.broker], publisher.table) if publisher.table else ():
+        if publisher.table is not None:
+            self._tables.add(publisher.broker, publisher.table)
+        name = self._tables.broker_of(publisher.broker, publisher.name)
+        broker = self._brokers[name]
+        if publisher.requests and not broker.capabilities.replies:
+            self.wrong(
+                where, f"requests=True: broker {name!r} ({broker.describe()}) has no replies; use another for it"
+            )
+        for mistake in route_publisher(broker, publisher.table) if publisher.table else ():
             self.wrong(where, mistake)
-        publisher.bind(self._publish_paths[publisher.broker])
         self._publishers.append(publisher)
 
     def _middleware_of(self, d: Declaration) -> Sequence[Middleware]:
@@ -525,7 +544,7 @@ class Builder:
                     f"{d.where} ({location_of(d.handler)}) has publishes={d.publishes!r}, but by its annotation it "
                     "returns nothing to publish: return the payload and annotate its type, or remove publishes="
                 )
-            publisher = _publisher(d.publishes, d)
+            publisher = self._publisher(d.publishes, d)
             self._bind(publisher, f"{d.where}, publishes={d.publishes!r}")
             call = publishing(call, publisher)
         if d.batch is None:
@@ -547,6 +566,7 @@ class Builder:
             compiled=compiled,
             make_plan=make_plan,
             using=using,
+            tables=self._tables,
             durations=durations,
             internal=d.handler in self._internal,
         )
@@ -568,19 +588,15 @@ class Builder:
             seen.setdefault(key, d)
 
 
-def _publisher(target: str | QueueTable | PublishTarget, d: Declaration) -> Publisher[Any]:
-    """Return a publisher for this app: to a name on the subscriber's broker, or like the given one."""
-    if isinstance(target, str | QueueTable):
-        return Publisher(target, broker=d.publishes_on or d.broker)
-    return Publisher(getattr(target, "table", None) or target.name, broker=target.broker)
-
-
 def _unread(
-    declared: Sequence[Declaration], subscribers: Sequence[BuiltSubscriber], publishers: Sequence[Publisher[Any]]
+    declared: Sequence[Declaration],
+    subscribers: Sequence[BuiltSubscriber],
+    publishers: Sequence[Publisher[Any]],
+    tables: TableHomes,
 ) -> Iterator[str]:
     """Yield a warning for each publisher whose name the app reads only on another broker. A handler that passes its own
     name on is a bridge."""
-    found = [(repr(one), one.broker, one.name) for one in publishers]
+    found = [(repr(one), tables.broker_of(one.broker, one.name), one.name) for one in publishers]
     for one in subscribers:
         d = one.declaration
         targets = [*(target for target, _ in one.compiled.publishers.values()), *filter(None, [d.publishes])]

@@ -27,6 +27,7 @@ from streamfw.tables.options import QueueTable
 from streamfw.util.functions import name_of
 
 from .signature import Compiled
+from .table_homes import TableHomes
 
 __all__ = ["AppDeclaration", "Built", "BuiltSubscriber", "LeftOut", "subscriptions_at"]
 
@@ -38,6 +39,7 @@ class AppDeclaration(msgspec.Struct, kw_only=True):
     - `origins`: where the URL of each broker comes from, if anything names it.
     - `state_type`: what the lifespan yields, by its annotation.
     - `connection`, `inbox`: return a broker's open connection and its reply inbox, while the app runs.
+    - `tables_in_store`: see `TableHomes`.
     """
 
     settings: Settings
@@ -53,13 +55,15 @@ class AppDeclaration(msgspec.Struct, kw_only=True):
     connection: Callable[[str], Connection]
     inbox: Callable[[str], ReplyInbox]
     forward: Forward
+    tables_in_store: frozenset[str] = frozenset()
 
 
 class BuiltSubscriber(msgspec.Struct, kw_only=True):
     """One subscriber, ready to be opened. `pump` is set while the app runs. `durations` is set if they are measured.
 
     `paused`: it has no source. `earlier`: what it has counted before it was paused. `from_store`: what the app's store
-    supplies for it, of ``transaction``, ``schedule``, ``limit``, ``rate`` and ``journal``. `internal`: it is a relay.
+    supplies for it, of ``transaction``, ``schedule``, ``table``, ``limit``, ``rate`` and ``journal``. `internal`:
+    it is a relay.
     """
 
     declaration: Declaration
@@ -69,6 +73,7 @@ class BuiltSubscriber(msgspec.Struct, kw_only=True):
     compiled: Compiled
     make_plan: Callable[[Callable[[], Source]], Plan]
     using: UsingSubscriber
+    tables: TableHomes
     durations: Histogram | None = None
     from_store: tuple[str, ...] = ()
     internal: bool = False
@@ -78,10 +83,7 @@ class BuiltSubscriber(msgspec.Struct, kw_only=True):
 
     def place_of(self, target: str | QueueTable | PublishTarget) -> tuple[str, str]:
         """Return the broker and the name to which it publishes for a target."""
-        own = self.declaration.publishes_on or self.broker
-        if isinstance(target, str):
-            return own, target
-        return own if isinstance(target, QueueTable) else target.broker, target.name
+        return self.tables.place_of(self.declaration, target)
 
     def source(self) -> Source:
         """Return its open source, while the app runs."""
@@ -109,11 +111,16 @@ class Built(msgspec.Struct, kw_only=True):
     publish_paths: dict[str, PublishPath]
     offload: Offload
     components: list[Component]
+    tables: TableHomes
     origins: Mapping[str, str] = {}
     warnings: list[str] = []
     store: str | None = None
     schedules: list[Scheduled] = []
     left_out: list[LeftOut] = []
+
+    def place_of(self, publisher: Publisher[Any]) -> tuple[str, str]:
+        """Return the broker and the name to which a publisher publishes."""
+        return self.tables.broker_of(publisher.broker, publisher.name), publisher.name
 
     def schedule(self, wanted: str | Callable[..., Any]) -> Scheduled:
         """Return the schedule of a function, or with a name. Raises `ValueError` unless there is exactly one."""

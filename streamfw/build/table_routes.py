@@ -26,6 +26,6 @@ def route_subscriber(broker: Broker | None, source: object) -> Iterator[str]:
 def route_publisher(broker: Broker, table: QueueTable) -> Iterator[str]:
     """Add the route for a publisher's table, and yield mistakes."""
     if routes_of(broker) is None:
-        yield f"{broker.describe()} has no tables to publish into: name a database with broker="
+        yield f"{broker.describe()} has no tables to publish into: name a database with broker=, or set `store`"
     yield from table.mistakes()
     yield from route_subscriber(broker, table)

@@ -66,7 +66,10 @@ def built_of(url: str | None, app: str | None) -> Built:
         loaded.settings.subscribers, loaded.settings.only = {}, None
     if url is not None:
         loaded.use(url)
-    return loaded.build()
+    built = loaded.build()
+    if built.tables.in_doubt and not any(map(missing_data, built.brokers.values())):
+        return asyncio.run(loaded._located())
+    return built
 
 
 def places_of(url: str | None, app: str | None) -> list[Place]:

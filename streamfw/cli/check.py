@@ -137,7 +137,7 @@ def _show_unread(built: Built) -> None:
     """Tell which names the app publishes to and does not read. Another service may, or the name is misspelt."""
     read = {(one.broker, one.subscription.name) for one in built.subscribers}
     read |= {(one.broker, one.subscription.dead_letter or "") for one in built.subscribers}
-    published = {(one.broker, one.name) for one in built.publishers}
+    published = set(map(built.place_of, built.publishers))
     for broker, name in sorted(published - read):
         if (routes := built.publish_paths[broker].routes) and (routed := routes.table_of(name)):
             say(f"What it publishes to {name} goes into table {routed.table}.")

@@ -66,9 +66,9 @@ def service_of(target: App | Broker) -> Service:
     publications = [found for one in built.subscribers for found in _publications(one)]
     of_handlers = {(one.broker, one.name) for one in publications}
     publications += [
-        Publication(f"app {name}", one.broker, one.name)
-        for one in built.publishers
-        if (one.broker, one.name) not in of_handlers
+        Publication(f"app {name}", *place)
+        for place in map(built.place_of, built.publishers)
+        if place not in of_handlers
     ]
     jobs = store_of(built.components)
     used = {one.queue.broker for one in subscribers} | {one.broker for one in publications} | {jobs}

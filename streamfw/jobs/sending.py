@@ -83,6 +83,7 @@ class Sender:
         atomic: Mapping[str, Outbox | None],
     ) -> None:
         self.store, self._twin, self.paths, self.atomic = store, twin, paths, atomic
+        self.broker_of: Callable[[str, str], str] = lambda broker, name: broker  # a name may lead into the store
         self.keep, self.keep_open = keep, keep + _WAIT
         self._connection: Connection | None = None
 

@@ -84,7 +84,9 @@ class Sets:
         options: PublishOptions,
     ) -> str:
         """See `Jobs.publish_all`. Everything is encoded and checked before the first write."""
-        path, using = self._path(broker), options.pop("using", None)
+        path, using = self._path(self._sender.broker_of(broker, name)), options.pop("using", None)
+        broker = self._sender.broker_of(broker, then)
+        then_path = self._path(broker)
         unit = None if using is None else path.caller_transaction(using)
         key = new_message_id()
         messages: list[Outgoing] = []
@@ -97,8 +99,8 @@ class Sets:
             plan = _Then(then, broker, len(messages), msgspec.Raw(JsonCodec().encode([value])[1:-1]))
         except Exception as error:
             raise Rejected(f"value= cannot be encoded as JSON: {error}", name=then, message_id=key) from error
-        path.check(plan.message(key, "+" * plan.size))
-        plan.origin, plan.relayed = path.origin, self._sender.atomic[broker] is not None
+        then_path.check(plan.message(key, "+" * plan.size))
+        plan.origin, plan.relayed = then_path.origin, self._sender.atomic[broker] is not None
         record = Record(key, name, "waiting", owner=SET, value=msgspec.json.encode(plan), tag=sets_tag(name))
         if not messages:
             record.state, record.tag, record.keep = "done", None, self._sender.keep
@@ -113,7 +115,8 @@ class Sets:
                     message.message_id = f"{key}.{place}"
             await records.add([record])
             if not messages:
-                await self._announce(records, path, plan.message(key, ""), unit)
+                then_unit = None if using is None else then_path.caller_transaction(using)
+                await self._announce(records, then_path, plan.message(key, ""), then_unit)
                 return key
             await add_all(records, [Record(one.message_id, name, "waiting", tag=key) for one in messages])
             for start in range(0, len(messages), 5000):

@@ -37,6 +37,7 @@ from streamfw.store.jobs import JobStore, Records
 from streamfw.store.transactions import Transactions, UnitOfWork
 from streamfw.tables.letters import TableLetters
 from streamfw.tables.options import QueueTable
+from streamfw.tables.routes import FindsTables
 from streamfw.tables.source import RowSource
 from streamfw.unique import UniqueMessages
 
@@ -96,6 +97,7 @@ class SqlConnection(
     RelayStore,
     RateStore,
     UniqueMessages,
+    FindsTables,
     Connection,
 ):
     """A back end adds `begin`, which creates the tables, and `layout_of`. `lease` and `poll` are seconds."""
@@ -136,6 +138,18 @@ class SqlConnection(
         for name, groups in sibling_groups(standard).items():
             await self.database.write(partial(self.standard.register_all, name=name, groups=groups))
         return ()
+
+    async def has_table(self, table: QueueTable) -> bool:
+        """See `FindsTables.has_table`."""
+        if (inserts := self.standard.inserts) is None:
+            return False
+        try:
+            await self.database.read(lambda session: inserts.read_layout(session, table))
+        except BrokerRefused as error:
+            if error.transient:
+                raise
+            return False
+        return True
 
     async def create_group(self, subscription: Subscription, among: Sequence[Subscription]) -> str | None:
         """See `Connection.create_group`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Final, TypeAlias
@@ -10,12 +11,13 @@ import msgspec
 
 from streamfw.broker import REPLY_PREFIX, Subscription
 from streamfw.brokerkit.option_errors import refuse
+from streamfw.contract import Contract
 from streamfw.errors import PublishError
 from streamfw.message import Outgoing
 
 from .options import QueueTable
 
-__all__ = ["Answers", "Reader", "RoutesTables", "TableRoutes"]
+__all__ = ["Answers", "FindsTables", "Reader", "RoutesTables", "TableRoutes"]
 
 Answers: TypeAlias = Sequence[PublishError | None]
 _INTERNAL: Final = (REPLY_PREFIX, "outbox.", "schedule.")
@@ -154,6 +156,14 @@ class TableRoutes:
             for place, answer in zip(some, await (standard(part) if table is None else own(table, part)), strict=False):
                 answers[place] = answer
         return answers
+
+
+class FindsTables(Contract):
+    """For a connection to a database that may have a service's tables."""
+
+    @abstractmethod
+    async def has_table(self, table: QueueTable) -> bool:
+        """Return whether the database has this table. Raises `BrokerError` if the server is unreachable."""
 
 
 class RoutesTables:

@@ -1,0 +1,27 @@
+"""Asks the servers where the tables are that the build could not place. See `build.table_homes`."""
+
+from __future__ import annotations
+
+import logging
+
+from streamfw.build.built import Built
+from streamfw.tables.routes import FindsTables
+
+__all__ = ["tables_in_store"]
+
+logger = logging.getLogger("streamfw")
+
+
+async def tables_in_store(built: Built) -> set[str]:
+    """Return the tables in doubt that the store has and the default broker lacks. Raises `BrokerError`."""
+    assert built.store is not None
+    async with built.brokers[built.store].connect() as store:
+        candidates = [one for one in built.tables.in_doubt if await FindsTables.of(store).has_table(one)]
+    if not candidates:
+        return set()
+    async with built.brokers["default"].connect() as default:
+        twice = {one.table for one in candidates if await FindsTables.of(default).has_table(one)}
+    for table in sorted(twice):
+        text = "table %r is in the default broker's database and in the store; for the store's, write broker=%r"
+        logger.warning(text, table, built.store)
+    return {one.table for one in candidates} - twice
