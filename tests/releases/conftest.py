@@ -1,6 +1,6 @@
 """The releases, unpacked. Each archive has the packages, examples and pages of its commit:
 
-git archive COMMIT streamfw* examples README.md ':(glob)docs/*.md' ':!examples/webhooks/data' | xz -9
+git archive COMMIT streamfw* examples README.md ':(glob)docs/**/*.md' ':!examples/webhooks/data' | xz -9
 """
 
 import lzma
@@ -41,7 +41,7 @@ class Release:
         return done.stdout
 
 
-@pytest.fixture(scope="session", params=["b6f9a05", "495befe", "364d440"])
+@pytest.fixture(scope="session", params=["b6f9a05", "495befe", "364d440", "2c68d70f"])
 def release(request, unpack):
     return unpack(request.param)
 
@@ -54,3 +54,7 @@ def unpack(tmp_path_factory):
 def only(*names):
     """Run a test on these releases."""
     return pytest.mark.parametrize("release", names, indirect=True)
+
+
+def in_the_soak(*values):
+    return pytest.param(*values, marks=pytest.mark.soak)

@@ -41,7 +41,7 @@ def early_exports():
 
 
 def manual_exports():
-    pages = [page for page in (Path("README.md"), *Path("docs").glob("*.md")) if page.name != "upgrading.md"]
+    pages = [page for page in (Path("README.md"), *Path("docs").rglob("*.md")) if page.name != "upgrading.md"]
     text = "".join(page.read_text() for page in pages)
     found = set()
     for module, imported in re.findall(r"^from (streamfw\S*) import ([\w, ]+)$", text, re.MULTILINE):

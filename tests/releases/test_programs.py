@@ -7,7 +7,7 @@ import pytest
 
 from tests.newcomer.blocks import Page
 
-from .conftest import HERE, only
+from .conftest import HERE, in_the_soak, only
 from .surface import breaks
 
 pytestmark = pytest.mark.timeout(300)
@@ -18,7 +18,7 @@ ADAPTED = (":Publisher.bind:", ":health_of:", "streamfw_kafka:Topic:")
 INTERNAL = ("streamfw.handler:compile_call:", "streamfw.injection:Injected:", "streamfw.urls:OptionReader:")
 
 # For slow tests. The releases in between run in the soak.
-FIRST_AND_LAST = only("b6f9a05", pytest.param("495befe", marks=pytest.mark.soak), "364d440")
+FIRST_AND_LAST = only("b6f9a05", in_the_soak("495befe"), in_the_soak("364d440"), "2c68d70f")
 
 COMMANDS = """
 import typer
@@ -60,12 +60,16 @@ def test_the_demo(release):
     assert json.loads(release.now("-m", "examples.webhooks", "--rounds", "1", "--json"))["differences"] == []
 
 
+@FIRST_AND_LAST
 def test_the_pages(release, tmp_path):
     (tmp_path / "test_pages.py").write_text(f"""
 import pathlib, pytest
 from tests.newcomer.test_docs import empty_directory, test_the_blocks_of_a_page_run as _run
 
-@pytest.mark.parametrize("page", sorted(pathlib.Path({str(release.folder)!r}).glob("docs/*.md")), ids=str)
+PAGES = sorted(pathlib.Path({str(release.folder)!r}).glob("docs/**/*.md"))
+
+# The files of the tutorial change from step to step.
+@pytest.mark.parametrize("page", [page for page in PAGES if page.name != "tutorial.md"], ids=str)
 async def test_page(page, empty_directory):
     await _run(page, empty_directory)
 """)
@@ -74,10 +78,13 @@ async def test_page(page, empty_directory):
 
 @FIRST_AND_LAST
 def test_the_broker_of_the_guide(release, tmp_path):
-    Page(release.folder / "docs/writing-a-broker.md").write(tmp_path)
-    # The released examples have a race of their own: they create folders that another thread may be renaming.
-    source, racy = tmp_path / "filebroker.py", "self.made(home / part)"
-    source.write_text(source.read_text().replace(racy, f'with locked(home / "lock", fcntl.LOCK_SH): {racy}'))
+    if (example := release.folder / "examples/file_broker").exists():
+        shutil.copytree(example, tmp_path, dirs_exist_ok=True)
+    else:
+        Page(release.folder / "docs/writing-a-broker.md").write(tmp_path)
+        # The released examples have a race of their own: they create folders that another thread may be renaming.
+        source, racy = tmp_path / "filebroker.py", "self.made(home / part)"
+        source.write_text(source.read_text().replace(racy, f'with locked(home / "lock", fcntl.LOCK_SH): {racy}'))
     # A broker has to implement these two options, and b6f9a05 did not have them.
     known = "not test_strict_names and not test_a_retry_that_is_not_counted" if release.name == "b6f9a05" else ""
     arguments = ("-q", "--tb=short", "-o", "asyncio_mode=auto", "-k", known)

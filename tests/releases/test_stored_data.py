@@ -7,14 +7,18 @@ import pytest
 
 from tests.sqs.kit import Server, bodies
 
-from .conftest import HERE, only
+from .conftest import HERE, in_the_soak, only
 
 pytestmark = pytest.mark.timeout(300)
 FIRST_BROKERS = ("postgres", "kafka", "rabbit")
+ALL_BROKERS = (*FIRST_BROKERS, "sqlite", "mysql", "redis", "log")
 STORES = [
     *((name, kind) for name in ("b6f9a05", "495befe") for kind in FIRST_BROKERS),
-    *(("364d440", kind) for kind in (*FIRST_BROKERS, "sqlite", "mysql", "redis", "log")),
+    *(in_the_soak("364d440", kind) for kind in ALL_BROKERS),
+    *(("2c68d70f", kind) for kind in ALL_BROKERS),
 ]
+LATER = only(in_the_soak("364d440"), "2c68d70f")
+ON_EACH_STORE = pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 
 
 def stored_and_opened(release, program, *arguments):
@@ -41,7 +45,7 @@ def test_positions_messages_and_dead_letters(release, kind, url):
     assert sorted(got) == [[number, f"m{number}", "ключ", "ä"] for number in (2, 3, 4)]
 
 
-@only("364d440")
+@LATER
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql", "redis", "log"])
 def test_attempts_order_and_delays(release, kind, url):
     got = stored_and_opened(release, "retries", url, "released", kind)
@@ -49,7 +53,7 @@ def test_attempts_order_and_delays(release, kind, url):
     assert got.index(["first", True]) < got.index(["second", False])
 
 
-@only("364d440")
+@LATER
 def test_queues_of_sqs(release, database, tmp_path, monkeypatch):
     typed = {"n": {"DataType": "Number", "StringValue": "7"}}
     with monkeypatch.context() as patch:
@@ -73,7 +77,44 @@ def test_queues_of_sqs(release, database, tmp_path, monkeypatch):
         assert bodies(fifo.poll()) == ["second"]
 
 
-@only("495befe", "364d440")
+@only("495befe", in_the_soak("364d440"), "2c68d70f")
 def test_the_tables_of_features_and_a_slot(release, database):
     got = stored_and_opened(release, "features", f"{database.dsn}&auto_migrate=true", database.dsn)
     assert set(got) == {"new", "tracked", "unique", "fair", "outbox", "row 2"}
+
+
+def in_the_store(release, program, url, *arguments):
+    """Return what today's code finds in a store that the release has filled."""
+    store = f"{url}&auto_migrate=true" if url.startswith("postgres") else url
+    stored = release.then(HERE / "storing_in_a_store.py", program, "store", store, *arguments)
+    return json.loads(release.now(HERE / "storing_in_a_store.py", program, "open", store, *arguments, stdin=stored))
+
+
+@only("2c68d70f")
+@ON_EACH_STORE
+@pytest.mark.parametrize("apart", [False, True], ids=["as the broker", "beside the broker"])
+def test_records_of_jobs_and_open_sets(release, kind, url, apart, tmp_path):
+    broker = [f"sqlite:///{tmp_path}/broker.db"] if apart else []
+    assert in_the_store(release, "jobs", url, *broker) == {
+        "states": {"done": "done", "dead": "dead", "cancelled": "cancelled", "waiting": "waiting"},
+        "result": "DONE",
+        "progress": {"of": "done"},
+        "error is kept": True,
+        "ended members": [[1, 1], [0, 0]],
+        "keys of sets hold": True,
+        "results": ["WAITING", [["DONE 0", "OPEN 1", "OPEN 3"], 1], [["WHOLE 0", "WHOLE 1"], 0]],
+        "handled": ["end of half", "end of whole", "open 1", "open 3", "waiting", "whole 0", "whole 1"],
+    }
+
+
+@only("2c68d70f")
+@ON_EACH_STORE
+@pytest.mark.parametrize("case", ["same app", "another app", "new address", "set aside"])
+def test_outbox_rows_that_are_plain_delayed_and_unique(release, kind, url, case):
+    got = in_the_store(release, "outbox", url, case)
+    assert got["placed"] == [["kept", "k"], ["kept", "w"], ["replaced", "n"]]
+    assert got["found"] == [True] * 4
+    plain = [one for one in got["handled"] if one[0].startswith("plain")]
+    assert plain == [[f"plain {number}", f"p{number}", "ключ", "ä"] for number in range(3)]
+    others = sorted(one[:2] for one in got["handled"] if one not in plain)
+    assert others == [[text, text[0]] for text in ("due", "kept", "later", "new", "window")]

@@ -1,0 +1,132 @@
+"""Like `storing`, for what an app keeps in its store: ``storing_in_a_store.py NAME store|open STORE ARGUMENT..``.
+
+The second phase gets the output of the first as its input.
+"""
+
+import asyncio
+import json
+import sys
+
+from storing import until
+
+from streamfw import App, DeadLetter, Message, subscriber
+from streamfw.jobs import Finished, Jobs, Progress
+from streamfw.outbox import Outbox
+
+HOUR = 3600
+
+
+async def jobs(store, url, broker=None):
+    """Jobs that are done, dead, cancelled and waiting. A set of which half has ended, and one that has not begun."""
+    records, handled = Jobs("work"), []
+
+    @subscriber("work", workers=4)
+    async def work(text: str, progress: Progress):
+        if store and text.startswith("open"):
+            await asyncio.Event().wait()  # until the drain gives the message back
+        handled.append(text)
+        progress.report({"of": text})
+        return DeadLetter("no way") if text.startswith("dead") else text.upper()
+
+    @subscriber("merge")
+    async def merge(finished: Finished[str]):
+        handled.append(f"end of {finished.value}")
+        return [[await records.result(one, str) for one in finished.done], len(finished.failed)]
+
+    async def publish_sets(*names):
+        members = {"half": ["done 0", "open 1", "dead 2", "open 3"], "whole": ["whole 0", "whole 1"]}
+        return [
+            await records.publish_all("work", members[one], then="merge", value=one, unique_key=one) for one in names
+        ]
+
+    async def ended(set_id):
+        members = (await records.get(set_id)).members
+        return [members.get("done", 0), members.get("dead", 0)]
+
+    async def states():
+        return {id: (await records.get(id)).state for id in ("done", "dead", "cancelled", "waiting")}
+
+    places = {"brokers": {"default": broker, "db": url}, "store": "db"} if broker else {"broker": url}
+    options = {"name": "released", "components": [records], **places}
+    worker = App(work, merge, drain_timeout=0.1, **options)
+    web = App(outbox=Outbox(relay=False) if broker else None, **options)
+    if store:
+        async with worker.running():
+            for text in ("done", "dead"):
+                await worker.publish("work", text, message_id=text)
+            sets = await publish_sets("half")
+            while await ended(sets[0]) != [1, 1]:  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+        async with web.running():
+            for text in ("cancelled", "waiting"):
+                await web.publish("work", text, message_id=text)
+            assert await records.cancel("cancelled")
+            return sets + await publish_sets("whole")
+    sets = json.load(sys.stdin)
+    async with web.running():
+        found = {
+            "states": await states(),
+            "result": await records.result("done", str),
+            "progress": (await records.get("done")).progress,
+            "error is kept": "no way" in (await records.get("dead")).error,
+            "ended members": [await ended(one) for one in sets],
+            "keys of sets hold": await publish_sets("half", "whole") == sets,
+        }
+    async with worker.running():
+        found["results"] = [await records.result(one, str | list, timeout=90) for one in ("waiting", *sets)]
+    return found | {"handled": sorted(handled)}
+
+
+async def outbox(store, url, case):
+    """Rows that are plain, delayed and unique. `case` says whose relay sends them."""
+    handled, first = [], "memory://first"
+
+    @subscriber("events", ordered_by="key")
+    async def handle(text: str, message: Message):
+        handled.append([text, message.message_id, message.key, message.headers.get("tenant")])
+
+    def app(name, broker, *handlers, **options):
+        brokers = {"default": broker, "db": url}
+        return App(*handlers, name=name, brokers=brokers, store="db", outbox=Outbox(always=True, **options))
+
+    web = app("web" if case == "another app" else "released", first, relay=False)
+    if store:
+        async with web.running():
+            for number in range(3):
+                options = {"message_id": f"p{number}", "key": "ключ", "headers": {"tenant": "ä"}}
+                await web.publish("events", f"plain {number}", **options)
+            for text, delay in (("due", 0.01), ("later", HOUR), ("gone", HOUR)):
+                await web.publish("events", text, message_id=text[0], delay=delay)
+            for text in ("kept", "replaced", "cancelled"):
+                await web.publish_unique("events", text, text, message_id=text[0], delay=HOUR)
+            await web.publish_unique("events", "window", "window", message_id="w", window=HOUR)
+        if case == "set aside":  # its own message comes behind the others of that key, so it has met them all
+            async with app("neighbour", "memory://elsewhere", handle).running() as neighbour:
+                await neighbour.publish("events", "own", key="ключ")
+                await until(lambda: handled)
+        return None
+    async with web.running():
+        placed = [
+            await web.publish_unique("events", "again", "kept", delay=HOUR),
+            await web.publish_unique("events", "again", "window", window=HOUR),
+            await web.publish_unique("events", "new", "replaced", message_id="n", if_waiting="replace", delay=0.01),
+        ]
+    if case == "new address":
+        worker = app("released", "memory://second", handle, aliases=[first])
+    else:
+        worker = app("released", first, handle)
+    async with worker.running():
+        found = [
+            await worker.cancel("events", message_id="g"),
+            await worker.cancel("events", unique_key="cancelled"),
+            await worker.reschedule("events", 0, message_id="l"),
+            await worker.reschedule("events", 0, unique_key="kept"),
+        ]
+        await until(lambda: len(handled) >= 8)
+    return {"placed": [[one.how, one.message_id] for one in placed], "found": found, "handled": handled}
+
+
+if __name__ == "__main__":
+    program, phase, *arguments = sys.argv[1:]
+    running = {"jobs": jobs, "outbox": outbox}[program](phase == "store", *arguments)
+    print(json.dumps(asyncio.run(asyncio.wait_for(running, 200))))
