@@ -430,15 +430,20 @@ def new_message_id(now_ms: int | None = None) -> str:
     cost more than everything else.
     """
     global _stamp
-    if not _endings:
+    try:
+        ending = _endings.pop()
+    except IndexError:  # asking first would let another thread take the last one
         noise = secrets.token_hex(8)
         shared = f"{noise[:3]}-{'89ab'[int(noise[3], 16) & 3]}{noise[4:7]}-{noise[7:]}{secrets.token_hex(1)[0]}"
-        _endings.extend([shared + last for last in _LAST])
+        fresh = [shared + last for last in _LAST]
+        ending = fresh.pop()
+        _endings.extend(fresh)
     ms = time.time_ns() // 1_000_000 if now_ms is None else now_ms
-    if _stamp[0] != ms:
+    stamp = _stamp
+    if stamp[0] != ms:
         text = f"{ms:012x}"
-        _stamp = (ms, f"{text[:8]}-{text[8:]}-7")
-    return _stamp[1] + _endings.pop()
+        stamp = _stamp = (ms, f"{text[:8]}-{text[8:]}-7")
+    return stamp[1] + ending
 
 
 if hasattr(os, "register_at_fork"):  # not on Windows

@@ -10,12 +10,12 @@ from __future__ import annotations
 import asyncio
 import atexit
 import os
-import threading
 import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from concurrent.futures import CancelledError
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, Unpack, cast
+from weakref import WeakKeyDictionary
 
 from streamfw.errors import NotRunning, PublishError
 from streamfw.jobs import Jobs
@@ -24,6 +24,7 @@ from streamfw.publishing.sync_publisher import of_this_thread, read_here
 from streamfw.router import Router
 from streamfw.runtime.offload import dispatch as blocking
 from streamfw.runtime.slot import SLOT
+from streamfw.util.locks import SetupLock
 from streamfw.util.waiting import run_here, run_in, start_thread, with_loop
 
 from .sync_jobs import SyncJobs
@@ -42,6 +43,7 @@ R = TypeVar("R")
 _END: Final = 5.0  # seconds beyond the app's drain_timeout
 _LOOK: Final = 0.002  # seconds between two looks at a thread that starts or ends; gevent cannot join it
 _inherited: Final[list[object]] = []  # runs of the parent of a fork, whose finalizers must not touch its connections
+_locks: Final[WeakKeyDictionary[App, SetupLock]] = WeakKeyDictionary()  # several `SyncApp` may have one app
 
 
 class SyncApp:
@@ -54,7 +56,7 @@ class SyncApp:
 
     def __init__(self, app: App, *, wait: float = 10.0) -> None:
         self.app, self._wait = app, wait
-        self._locks: dict[int, threading.Lock] = {}  # by process, and made late: after a fork, and after gevent's patch
+        self._lock = _locks.setdefault(app, SetupLock())  # for starting and ending; the app's thread never takes it
         self._stop: Callable[[], object] | None = None
         self._process, self._alive = 0, False
 
@@ -180,7 +182,7 @@ class SyncApp:
     def close(self) -> None:
         """Drain the app and end its thread, if this object has started it. The end of the process does this too. The
         next publish starts it again."""
-        with self._locks.setdefault(os.getpid(), threading.Lock()):
+        with self._lock.here():
             stop, self._stop = self._stop, None
             if stop is not None and self._alive and self._process == os.getpid():
                 stop()
@@ -198,15 +200,23 @@ class SyncApp:
         """Return the loop in which the app runs. Start the app if there is none."""
         if SLOT.get(None) is not None and (offload := self.app.build().offload).loop and offload.pid == os.getpid():
             return offload.loop  # without the lock, because `close` may be waiting for this handler
-        with self._locks.setdefault(os.getpid(), threading.Lock()):
-            offload = self.app.build().offload
-            if offload.loop is not None and offload.pid == os.getpid():
-                return offload.loop
-            if offload.loop is not None:
-                self._forget_parent(offload.pid)
+        with self._lock.here():
+            if self.app._current is not None and self.app._process != os.getpid():
+                self._forget_parent(self.app._process)
+            elif (loop := self._loop_of_run()) is not None:
+                return loop
             elif blocking.IN_CHILD:
                 self._rebuild(subscribes=False)
             return self._start()
+
+    def _loop_of_run(self) -> asyncio.AbstractEventLoop | None:
+        """Return the app's loop if it runs. Wait while another thread starts or ends it, as an ASGI server does."""
+        deadline = time.monotonic() + self._wait
+        while (loop := self.app.build().offload.loop) is None and self.app._current is not None:
+            if time.monotonic() > deadline:
+                raise NotRunning(f"another thread is still starting or ending the app, after wait={self._wait:g} s")
+            time.sleep(_LOOK)
+        return loop
 
     def _forget_parent(self, parent: int) -> None:
         if any(broker.describe().startswith("sqlite") for broker in self.app.build().brokers.values()):
@@ -219,9 +229,9 @@ class SyncApp:
 
     def _rebuild(self, subscribes: bool) -> None:
         """Have the app built again. A process that a handler runs in, or has forked, must not take messages."""
-        vars(self.app).update(_built=None, _current=None)
         if not subscribes:
             self.app.settings.only = []
+        self.app._rebuild()
 
     def _start(self) -> asyncio.AbstractEventLoop:
         began: list[asyncio.AbstractEventLoop | BaseException] = []
