@@ -44,13 +44,15 @@ test: .venv/.test
 # The second environments have no tools for the site.
 NO_SITE := --deselect tests/unit/test_rendered_docs.py::test_the_site_builds_and_loads_nothing_from_elsewhere
 
-# The quick tests and those of SQLite on the newest Python that can be installed, or on NEWEST_PYTHON.
+# The quick tests and those of SQLite on the newest Python that can be installed, or on NEWEST_PYTHON. Then a
+# slice of the tests on conda-forge's RabbitMQ and MySQL.
 newest:
 	scripts/other-venv newest
 	.cache/newest/bin/python -m pytest -n 3 $(NO_SITE) --quick tests/unit tests/conformance/test_memory.py $(ARGS)
 	.cache/newest/bin/python -m pytest -n 3 tests/sqlite tests/conformance/test_sqlite.py tests/faults/test_sqlite_faults.py $(ARGS)
 	.cache/newest/bin/python -m pytest -n 3 tests/own_tables -k 'not mysql and not postgres' $(ARGS)
 	@echo "passed on $$(.cache/newest/bin/python --version)"
+	scripts/newest-servers $(ARGS)
 
 # The tests of `make test` on the lowest versions that pyproject.toml allows.
 lowest: .venv/.test
