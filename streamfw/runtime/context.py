@@ -17,7 +17,9 @@ def clean_context() -> Context:
     """Return the context that a worker starts from. The first Decimal operation sets a context variable, so it happens
     before the context is copied."""
     if "decimal" in sys.modules:
-        sys.modules["decimal"].getcontext()
+        import decimal  # waits if another thread is still importing it
+
+        decimal.getcontext()
     return copy_context()
 
 
