@@ -124,8 +124,8 @@ COMMON = {
     "connect_timeout": "seconds to wait for a new connection, 10 by default.",
     "max_body": "all brokers: the largest body that can be published, in bytes. [Size limits](limits.md#messages) has "
     "the defaults. On Postgres, a larger one that another program has inserted becomes a dead letter.",
-    "lease": "databases and Redis: seconds until the messages of a dead process go to others, 30 by default. A live "
-    "process renews its leases, on a database after half of that time.",
+    "lease": "databases and Redis: seconds of an [outage](handlers.md#outages-and-leases) that repeat no message, 30 "
+    "by default. The messages of a dead process go to others after at most 4/3 of that time.",
     "routes": "databases: maps names or patterns to the `QueueTable` that their messages go into. Not in the URL.",
 }
 KAFKA_GROUPS = {
