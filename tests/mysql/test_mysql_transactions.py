@@ -22,6 +22,28 @@ BODIES = "select body from streamfw_message order by id"
 
 
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
+async def test_the_server_refuses_a_handlers_commit_because_the_transaction_is_xa(mysql, url, form):
+    mysql.sql("create table effect (number int)")
+    refusals = []
+
+    @subscriber(Queue("a", form=form), transactional=True, backoff=Backoff(first=0.01, max=0.01))
+    async def handle(number: int, db: Transaction):
+        await db.cursor().execute("insert into effect values (%s)", [len(refusals)])
+        if not refusals:
+            try:
+                await db.commit()
+            except asyncmy.errors.Error as error:
+                refusals.append(error.args[0])
+                raise
+
+    async with App(handle, broker=url).running() as app:
+        await app.publish("a", 7)
+        await eventually(lambda: not mysql.sql(BODIES))
+    assert refusals == [1399]  # XAER_RMFAIL
+    assert mysql.sql("select number from effect") == [(1,)]
+
+
+@pytest.mark.parametrize("form", ["lease", "rowlock"])
 @pytest.mark.parametrize("fault", ["raises", "swallows a rollback", "is killed"])
 async def test_a_failed_attempt_leaves_nothing(mysql, url, form, fault):
     mysql.sql("create table effect (what varchar(9), zone varchar(9))")
