@@ -86,6 +86,10 @@ class Administration(Contract):
         exist. Without any, it raises `Unsupported`. Reads much on a busy server, so do not call it often.
         """
 
+    async def count_delayed(self, subscription: Subscription) -> int | None:
+        """Return a group's delayed messages and retries, if `queues` leaves them out because counting them is slow."""
+        return None
+
     def allow_estimates(self) -> None:
         """Let later calls of `queues` on this connection estimate `in_work` and `oldest` of long queues, if that is
         cheaper. The dashboard does this, because it asks often."""

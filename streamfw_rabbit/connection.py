@@ -12,7 +12,7 @@ from streamfw.broker import REPLY_PREFIX, Connection, DeadLetters, Health, Queue
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, PublishError
 from streamfw.message import Message, Outgoing
 from streamfw_rabbit.admin.dead_letters import RabbitDeadLetters
-from streamfw_rabbit.admin.queues import queue_name, read_queues
+from streamfw_rabbit.admin.queues import count_delayed, queue_name, read_queues
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.consume.direct_replies import ReplySource
 from streamfw_rabbit.consume.notebook import Notebook
@@ -140,6 +140,13 @@ class RabbitConnection(Administration, Retrying, Connection):
         queues."""
         self._check_open()
         return await read_queues(self.consuming, subscriptions, self.settings)
+
+    async def count_delayed(self, subscription: Subscription) -> int | None:
+        """See `Administration.count_delayed`."""
+        self._check_open()
+        if isinstance(subscription.source, Stream):
+            return None
+        return await count_delayed(self.consuming, subscription, self.settings)
 
     async def peek(self, subscription: Subscription, limit: int = 100) -> Sequence[Message]:
         """See `Administration.peek`. Meanwhile no subscriber can get these messages. Before RabbitMQ 4.3, this counts

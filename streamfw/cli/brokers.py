@@ -7,6 +7,8 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Generic, TypeVar, cast
 
+from msgspec.structs import replace
+
 from streamfw.administration import Administration
 from streamfw.app import App
 from streamfw.broker import Broker, Connection, Subscription
@@ -57,13 +59,19 @@ def broker_of_command(url: str | None) -> Broker:
     return make_broker("brokers.default", url, options_for(url, configured))
 
 
-def built_of(url: str | None, app: str | None) -> Built:
-    """Build `app`, or an app without handlers from the configuration. `url` replaces its default broker."""
+def built_of(url: str | None, app: str | None, whole: bool = False) -> Built:
+    """Build `app`, or an app without handlers from the configuration. `url` replaces its default broker. `whole`: with
+    the subscribers that the configuration leaves to other processes."""
     from .app_loading import load_app
 
     loaded = App() if app is None else load_app(app)
     if app is None:  # these settings name handlers
         loaded.settings.subscribers, loaded.settings.only = {}, None
+    if whole:
+        settings = loaded.settings
+        settings.only = None
+        settings.subscribers = {name: replace(one, enabled=True) for name, one in settings.subscribers.items()}
+        loaded._changed()
     if url is not None:
         loaded.use(url)
     built = loaded.build()

@@ -13,10 +13,15 @@ from streamfw.broker import Broker
 from streamfw.store.transactions import CallerTransactions
 from streamfw.unique import UniqueMessages
 
-__all__ = ["REFUSED", "Uses", "providers"]
+__all__ = ["CHANGE", "OWN_ID", "REFUSED", "UNIQUE_AT_ONCE", "UNIQUE_LATER", "Uses", "providers"]
 
 REFUSED = "no"
 _UNIQUE = "publish_unique, cancel, reschedule"
+# Uses whose meaning depends on the broker.
+UNIQUE_AT_ONCE = "publish_unique without a delay"
+UNIQUE_LATER = "publish_unique with a delay or a window"
+CHANGE = "cancel and reschedule"
+OWN_ID = "message_id="
 
 
 def providers(broker: Broker, has_store: bool) -> dict[str, str]:
@@ -41,8 +46,14 @@ def _features(call: ast.Call, name: str) -> Iterator[str]:
         yield from (f"{option}=" for option in ("delay", "priority", "using") if option in keywords)
         if any(ast.unparse(argument).endswith("TOMBSTONE") for argument in call.args):
             yield "TOMBSTONE"
-    if name == "publish_unique" or (name in ("cancel", "reschedule") and keywords & {"message_id", "unique_key"}):
+        if "message_id" in keywords:
+            yield OWN_ID
+    if name == "publish_unique":
         yield _UNIQUE
+        yield UNIQUE_LATER if keywords & {"delay", "window"} else UNIQUE_AT_ONCE
+    if name in ("cancel", "reschedule") and keywords & {"message_id", "unique_key"}:
+        yield _UNIQUE
+        yield CHANGE
     if name in ("request", "seek") and ast.unparse(call.func).removesuffix(f".{name}").endswith("app"):
         yield name
 

@@ -14,6 +14,7 @@ from streamfw.observe.promises import Facts
 
 from .calls import REFUSED, Uses, providers
 from .guarantees import guarantees_of, in_store
+from .meanings import Meaning, Side, changed_meanings
 from .output import console, handler_of, say, source_of, table
 
 __all__ = ["show_moves"]
@@ -29,12 +30,16 @@ def show_moves(here: Built, there: Built | list[Exception], url: str, broker: Br
     app's setting.
     """
     errors = [] if isinstance(there, Built) else there
-    store = there.store if isinstance(there, Built) else store
+    configured, store = store, there.store if isinstance(there, Built) else store
     elsewhere = [error for error in errors if not isinstance(error, BuildError)]
     subscribers = [one for one in here.subscribers if not one.internal]
     uses = Uses(getattr(one.declaration.handler, "__module__", "") for one in subscribers)
     now = providers(here.brokers["default"], here.store not in (None, "default")) if "default" in here.brokers else {}
     then = now if broker is None else providers(broker, store not in (None, "default"))
+    if broker is not None and "default" in here.brokers:
+        sides = _sides(here, broker, configured)
+        moving = [one for one in subscribers if one.broker == "default"]
+        _show_meanings(changed_meanings(*sides, moving, uses), url)
     shown = table("handler", "source", "could move", "why", title=f"Moving to {url}")
     for one in subscribers:
         used = uses.of(getattr(one.declaration.handler, "__name__", ""))
@@ -51,6 +56,22 @@ def show_moves(here: Built, there: Built | list[Exception], url: str, broker: Br
             say("Delayed messages in the store do, if outbox_aliases has the former URL.")
 
 
+def _sides(here: Built, broker: Broker, store: str | None) -> tuple[Side, Side]:
+    """Return the app now, and on `broker`. The store moves too if its name is ``default``."""
+    database = here.brokers.get(store or "")
+    return Side(here.brokers["default"], database), Side(broker, broker if store == "default" else database)
+
+
+def _show_meanings(meanings: Sequence[Meaning], url: str) -> None:
+    if not meanings:
+        return
+    say(f"What would mean something else on {url}, without an error from the build", "bold")
+    shown = table("", "change", "seen in the source")
+    for one in meanings:
+        shown.add_row(one.subject, one.change, ", ".join(one.places[:5]) or "not found")
+    console().print(shown)
+
+
 def _could_move(
     one: BuiltSubscriber, errors: Sequence[Exception], unknown: bool, refused: Mapping[str, str]
 ) -> tuple[str, str]:
@@ -58,9 +79,8 @@ def _could_move(
     against = [_reason(error, where) for error in errors if _stands_at(error, where)]
     calls = [f"{place} uses {feature}, which that broker refuses at the call" for feature, place in refused.items()]
     if one.broker != "default" and not against:
-        kept = (
-            "is kept in the store" if "schedule" in one.from_store else f"is on broker {one.broker!r}, not the default"
-        )
+        is_stored = "schedule" in one.from_store or "table" in one.from_store
+        kept = "is kept in the store" if is_stored else f"is on broker {one.broker!r}, not the default"
         return "stays", "; ".join([kept, *calls])
     if against:
         if not isinstance(one.declaration.source, str):
@@ -109,6 +129,9 @@ def _show_changes(here: Built, moved: Sequence[BuiltSubscriber], there: Broker, 
             continue
         if after is not None and after.broker != "default":
             say(f"{handler_of(one)} would be kept in the store {after.broker!r}, and publish on {url}.")
+            continue
+        if after is not None and after.subscription.source in after.tables.in_doubt:
+            say(f"{handler_of(one)} would read its table in the store {store!r}, unless {url} has that table.")
             continue
         if after is not None:
             then = _words(after, there, store)

@@ -40,6 +40,7 @@ from .output import (
     say,
     table,
 )
+from .remaining import remaining_of
 
 __all__ = ["Depth", "depths_of", "status"]
 
@@ -66,6 +67,10 @@ def status(
             metavar="[HOST:]PORT", help="The --http address of a running app, for its states; may be repeated."
         ),
     ] = None,
+    remaining: Annotated[
+        bool,
+        typer.Option("--remaining", help="Show only what a move away from the broker would leave behind; needs --app."),
+    ] = False,
 ) -> None:
     """Show what waits at each name: for which group, since when, what is in work, who consumes, and dead letters.
 
@@ -73,7 +78,12 @@ def status(
 
     With --app, show only that app's names, and messages that no group reads. RabbitMQ needs --app, because it does not
     list its queues.
+
+    With --remaining, the exit code is 1 until the app has nothing left on that broker.
     """
+    if remaining:
+        _show_remaining(broker, app, json)
+        return
     live = [one for address in process or () for one in _subscribers_at(address)]
     places = _places(broker, app)
     found = [queue for place in places for queue in _ask(place, app, partial(_queues, live=live))]
@@ -86,6 +96,19 @@ def status(
         if one.state not in (None, "idle", "working") and (one.state != "stopped" or one.waiting):
             say(one_line(f"{one.name}, group {one.group}: {one.state}: {one.reason}"), "yellow")
     _show_unread(found, {place.broker.describe() for place in places if keeps_topics(place.broker)})
+
+
+def _show_remaining(url: str | None, app: str | None, as_json: bool) -> None:
+    if app is None:
+        raise CommandError("--remaining needs to know the app's groups: add --app MODULE:APP")
+    broker, found = remaining_of(url, app)
+    if needs_table(found, as_json, f"Nothing of {app} remains on {broker}."):
+        shown = table("name", "group", "messages", title=f"Remaining on {broker}")
+        for one in found:
+            shown.add_row(*map(cell, (one.name, one.group or "(none)", one.what)))
+        console().print(shown)
+    if found:
+        raise typer.Exit(1)
 
 
 def depths_of(url: str | None, app: str | None) -> list[Depth]:

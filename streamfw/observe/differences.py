@@ -55,7 +55,7 @@ DIFFERENCES: Final[Mapping[str, Mapping[str, str]]] = {
         "amqp": "frees its messages at once",
         "postgres, locks": "frees its messages at once",
         "mysql, locks": "frees its messages at once, except those that got a lease after a second",
-        USUAL: "holds its messages for the lease (30 s)",
+        USUAL: "holds its messages until their lease ends (40 s)",
     },
     "long handlers": {
         "kafka": "may be repeated in another process if they run for over rebalance_drain (1 s) in a rebalance",

@@ -9,9 +9,9 @@ from streamfw.errors import Unsupported
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import NotFound
 from streamfw_rabbit.settings import Settings
-from streamfw_rabbit.topology.declarations import plan_of
+from streamfw_rabbit.topology.declarations import ladders_of, plan_of
 
-__all__ = ["queue_name", "read_queues"]
+__all__ = ["count_delayed", "queue_name", "read_queues"]
 
 
 def queue_name(subscription: Subscription, settings: Settings) -> str:
@@ -34,6 +34,17 @@ async def read_queues(
         await _status(supervisor, *key, queue, not key[1] and queue in kept) for key, queue in sorted(wanted.items())
     ]
     return [status for status in found if status is not None]
+
+
+async def count_delayed(supervisor: ConnectionSupervisor, subscription: Subscription, settings: Settings) -> int:
+    """Return the number of messages in the retry queues that lead to a subscription's queue. Raises `BrokerError`."""
+    count = 0
+    for ladder in ladders_of(plan_of(subscription, settings)):
+        for queue in await ladder.existing(supervisor):
+            status = await _status(supervisor, subscription.name, subscription.group, queue, kept=True)
+            if status is not None:
+                count += status.waiting or 0
+    return count
 
 
 async def _status(

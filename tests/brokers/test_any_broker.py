@@ -23,7 +23,7 @@ DRIVERS = {
     "postgres": ("postgresql+asyncpg", "postgresql+psycopg"),
     "mysql": ("mysql+asyncmy", "mysql+pymysql"),
 }
-IN_MAKE_TEST = {"redis-sqlite", "rabbit-mysql"}  # and Kafka with Postgres in the guide
+IN_MAKE_TEST = {"redis-sqlite", "rabbit-mysql"}
 PAIRS = [
     pytest.param(broker, store, marks=() if f"{broker}-{store}" in IN_MAKE_TEST else pytest.mark.soak)
     for broker in BROKERS
@@ -187,6 +187,7 @@ asyncio.run(main(int(sys.argv[1])))
 """
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("store", ["postgres"])
 def test_the_guide_moves_the_shop_from_postgres_to_kafka_under_traffic(shop):
     def publisher(name):
@@ -207,12 +208,13 @@ def test_the_guide_moves_the_shop_from_postgres_to_kafka_under_traffic(shop):
     old_worker, old_publisher = shop.start_worker(), publisher("old")
     assert "could move" in shop.run("check", "shop:app", "--broker", "kafka://127.0.0.1:1")
 
-    shop.configure("kafka")  # step 2
-    stop_publisher(old_publisher, "old")
+    shop.configure("kafka")
+    shop.run("create-groups", "shop:app")  # step 2
+    stop_publisher(old_publisher, "old")  # step 3
     on_postgres = len(shop.steps("ordered"))
     new_publisher = publisher("new")
 
-    shop.until(lambda: not left_in_postgres("orders"), old_worker)  # step 3
+    shop.until(lambda: not left_in_postgres("orders"), old_worker)  # step 4
     assert len(shop.steps("sold")) == left_in_postgres("reminders") == on_postgres
     new_worker = shop.start_worker()
     shop.until(lambda: len(shop.steps("sold")) >= on_postgres + 15, new_worker)
@@ -221,7 +223,7 @@ def test_the_guide_moves_the_shop_from_postgres_to_kafka_under_traffic(shop):
     shop.until(lambda: len(shop.steps("shipped")) >= len(orders), old_worker, new_worker)
     assert shop.start("-c", CLOSING, str(len(orders)), STREAMFW_ONLY="pay").wait(120) == 0
 
-    shop.until(lambda: not left_in_postgres("parcels", "reminders", "invoices"), old_worker)  # step 4
+    shop.until(lambda: not left_in_postgres("parcels", "reminders", "invoices"), old_worker)  # step 5
     old_worker.send_signal(signal.SIGTERM)
     assert old_worker.wait(60) == 0
     reports = len(shop.steps("reported"))

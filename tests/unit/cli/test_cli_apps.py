@@ -400,6 +400,70 @@ def test_a_move_with_a_store(
     assert "lost: " not in changes
 
 
+MEANINGS = """
+from streamfw import App, subscriber
+
+@subscriber("polls", transactional=True)
+async def poll(number: int) -> None:
+    await app.publish("polls", number, message_id="poll")
+    await app.publish_unique("mails", number, "a")
+    await app.publish_unique("mails", number, "b", delay=5)
+
+app = App(poll, brokers={"default": "postgres://localhost/x", "db": "postgres://localhost/x"}, store="db")
+moved = App(poll, brokers={"default": "kafka://there", "db": "postgres://localhost/x"}, store="db")
+alone = App(poll, broker="postgres://localhost/x")
+"""
+
+
+@pytest.mark.parametrize(
+    ("app", "url", "said", "unsaid"),
+    [
+        (
+            "app",
+            "redis://there",
+            ["stops deduplicating", "is skipped", "at least once"],
+            ["Unroutable", "earlier mess"],
+        ),
+        ("app", "amqp://there", ["stops deduplicating", "is skipped", "Unroutable"], ["handled again"]),
+        ("app", "kafka://there", ["stops deduplicating", "all earlier messages"], ["Unroutable"]),
+        ("app", "mysql://user@there/y", ["is skipped"], ["stops deduplicating", "the app's database"]),
+        ("moved", "postgres://localhost/x", ["also discards", "is handled again", "only new"], ["is skipped"]),
+        ("moved", "redis://there", ["only new messages"], ["publish_unique", "message id"]),
+        ("alone", "mysql://user@there/y", ["the app's database"], ["is skipped"]),
+    ],
+)
+def test_a_move_names_changes_of_meaning_first(
+    run: Run,
+    module: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    app: str,
+    url: str,
+    said: list[str],
+    unsaid: list[str],
+) -> None:
+    (tmp_path / f"{module}.py").write_text(MEANINGS)
+    monkeypatch.setenv("COLUMNS", "600")
+    code, text, _ = run("check", f"{module}:{app}", "--broker", url)
+    first = text.partition("Moving to")[0]
+    assert code == 0
+    assert [words for words in (*said, *unsaid) if words in first] == said
+    places = {cells[0]: cells[-1] for cells in rows(first) if cells}
+    if "stops deduplicating" in said:
+        assert places["publish_unique without a delay"] == f"{module}.py:7"
+        assert places["a repeated message id"] == f"poll, {module}.py:6"
+
+
+def test_creating_groups_says_what_it_did(run: Run, module: str, tmp_path: Path) -> None:
+    (tmp_path / "streamfw.toml").write_text("[subscribers.bill]\nenabled = false\n")
+    code, _, error = run("create-groups", f"{module}:app", "--broker", "memory://")
+    assert code == 1 and "name a broker that processes share" in error
+    code, text, _ = run("create-groups", f"{module}:app", "--broker", "sqlite:///new.db")
+    assert code == 0
+    assert "Group 'shop' of 'orders' on sqlite:///new.db is ready." in text
+    assert "left out: the configuration disables bill." in text
+
+
 def test_a_move_that_changes_nothing(run: Run, module: str) -> None:
     text = run("check", f"{module}:app", "--broker", "memory://there")[1]
     assert "Nothing would change for ship, bill." in text
