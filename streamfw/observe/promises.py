@@ -1,7 +1,8 @@
 """The promises that every broker keeps, and the one list of exceptions.
 
-``tests/guarantees`` checks each promise on every form, and that the exceptions are real. Only the two that begin with
-"many" are left to the tests of their brokers. ``streamfw check`` and ``docs/brokers.md`` are rendered from this module.
+``tests/guarantees`` checks each promise on every form, and that the exceptions are real. Only "many restarts" and
+"many retries" are left to the tests of their brokers. ``streamfw check`` and ``docs/brokers.md`` are rendered from
+this module.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ PROMISES: Final = {
     "no repeats": "no finished message is repeated when a process starts or stops in good order",
     "crash counts": "a crash counts as an attempt of each message that was being handled",
     "poison message": "with attempts=, a message that kills its process becomes a dead letter, and no other does",
+    "many killers": "any number of messages can kill their process without harm to the others",
     "pause lasts": "a retry's pause continues after an orderly stop, or a move to another process",
     "count lasts": "the count of attempts continues after an orderly stop, or a move to another process",
     "many restarts": "a retry can wait through any number of restarts",
@@ -174,6 +176,12 @@ EXCEPTIONS: Final = (
         "restarts becomes a dead letter, and so do the fetched messages behind it",
     ),
     Exemption(
+        ("many killers",),
+        lambda it: it.ordered and it.broker == "amqp" and it.queue_type == "quorum",
+        "the queue counts each crash as a delivery of every fetched message, so more than delivery_limit= (20) "
+        "crashes, which about 15 such messages cause, make dead letters of the fetched messages behind them",
+    ),
+    Exemption(
         ("many retries",),
         lambda it: it.consumer_group,
         "a commit has room for about 550 pauses with jitter per partition; after a restart, the other retries come at "
@@ -289,6 +297,8 @@ def exceptions(facts: Facts) -> dict[str, str]:
     for one in EXCEPTIONS:
         if one.applies(facts):
             found = dict.fromkeys(one.promises, one.reason) | found
+    if "poison message" in found:
+        found["many killers"] = "see the promise 'poison message'"
     if "pause lasts" in found:
         return (
             dict.fromkeys(("many restarts", "many retries"), "no pause is stored, see the promise 'pause lasts'")

@@ -79,7 +79,8 @@ def diagnose(pump: Pump) -> Diagnosis:
     """Return the state of a pump. It is not `ok` if nothing can move."""
     if pump.state != "live":
         return Diagnosis("stopped", f"{pump.state}: {pump.error}" if pump.error else pump.state, False)
-    return _trouble(pump) or _overdue(pump) or _crowded(pump) or _source_trouble(pump) or _activity(pump)
+    problem = _trouble(pump) or _overdue(pump) or _crowded(pump) or _source_trouble(pump)
+    return problem or _isolation(pump) or _activity(pump)
 
 
 def _trouble(pump: Pump) -> Diagnosis | None:
@@ -130,6 +131,16 @@ def _crowded(pump: Pump) -> Diagnosis | None:
     return Diagnosis(state, f"{lanes.held} messages wait for a retry {facts}: {advice}{cause}", False)
 
 
+def _isolation(pump: Pump) -> Diagnosis | None:
+    """Health stays good, because a restart by a probe would be blamed on the suspect."""
+    solo = pump.solo
+    if solo.owner is None:
+        return None
+    if solo.holds(pump):
+        return Diagnosis("blocked", f"it begins no message for now: {solo.reason}")
+    return Diagnosis("working", f"{solo.reason}; its other messages and the other subscribers wait")
+
+
 def _activity(pump: Pump) -> Diagnosis:
     pool, lanes, workers = pump.worker_pool, pump.lanes, pump.plan.workers
     slots = [slot for slot in list(pool.slots) if slot.message is not None]
@@ -146,8 +157,6 @@ def _activity(pump: Pump) -> Diagnosis:
         return Diagnosis("limited", f"{counted(in_line + lanes.held, 'message')} waiting for a limit{key}")
     if len(slots) == workers and pool.ready:
         return Diagnosis("busy", f"all workers are busy ({workers})")
-    if pump.solo.holds(pump):
-        return Diagnosis("working", "it waits while another subscriber handles a message that may kill the process")
     if slots or pump.in_flight:
         return Diagnosis("working", f"{len(slots)} of {workers} workers are busy{longest}")
     if pump.waits_for_share:

@@ -19,8 +19,8 @@ from contextlib import contextmanager
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from streamfw.brokerkit.leases.rows import Claim, LeasedDelivery, RowId, Version
-from streamfw.brokerkit.leases.suspects import ALONE, SURVIVED
 from streamfw.brokerkit.leases.table import BACK, DEFER, Ending, Table
+from streamfw.brokerkit.suspects import ALONE, SURVIVED
 from streamfw.errors import BrokerRefused
 
 __all__ = [
@@ -100,9 +100,9 @@ def recoveries(attempt: int, attempts: int | None) -> int:
     The first delivery beyond the attempts is made alone. So a row that comes again after it has killed its process. A
     suspect that is given back has to keep an expired lease, or it would look innocent.
     """
-    if attempts is None or attempt <= attempts:
+    if attempts is None or attempt <= (last := max(attempts, 2)):  # one crash makes no suspect
         return min(attempt - 1, ALONE // 2)
-    return SURVIVED if attempt == attempts + 1 else ALONE
+    return SURVIVED if attempt == last + 1 else ALONE
 
 
 def _repeated(rows: Sequence[TableRow]) -> int:

@@ -32,13 +32,14 @@ from typing import Annotated, Final, NamedTuple, TypeVar
 
 import msgspec
 
+from streamfw.brokerkit.suspects import ALONE, SURVIVED
 from streamfw_kafka.protocol.finished import inflated
 
 __all__ = ["GUILTY", "VERSION", "AttemptNotes", "Note", "State"]
 
 VERSION: Final = 2
 GUILTY: Final = 6
-"""So many crashes prove that a message is their cause. One crash while it runs alone proves it too."""
+"""The stored crashes of a message that has died alone. One less: it has to stay alone to its end next time."""
 _MOST_NOTES: Final = 10_000
 _ROOM: Final = 1280  # characters
 _TICKS: Final = 10  # per second
@@ -70,7 +71,16 @@ class Note(NamedTuple):
         if self.state is State.ALONE:
             # The first crash named no message. Now it is known whose attempt that was.
             return Note(self.used + (2 if self.crashes < GUILTY else 1), GUILTY)
-        return Note(self.used + 1, self.crashes + 1) if self.state is State.RUNNING else self
+        if self.state is State.RUNNING:
+            return Note(self.used + 1, min(self.crashes + 1, GUILTY - 1))
+        return self
+
+    @property
+    def recovered(self) -> int:
+        """The evidence for `streamfw.brokerkit.suspects`. Messages are named only after a crash, which counts too."""
+        if self.crashes >= GUILTY - 1:
+            return ALONE if self.crashes >= GUILTY else SURVIVED
+        return self.crashes + 1 if self.crashes else 0
 
 
 _Count = Annotated[int, msgspec.Meta(ge=0, lt=2**62)]
@@ -116,6 +126,16 @@ class AttemptNotes:
         """Return the number of crashes during the handler of a message."""
         return self.by_offset[offset].crashes if offset in self.by_offset else 0
 
+    def recovered(self, offset: int) -> int:
+        """Return `Note.recovered` of a message."""
+        return self.by_offset[offset].recovered if offset in self.by_offset else 0
+
+    def survived(self, offset: int) -> None:
+        """Note that other handlers run beside a message that was alone."""
+        note = self.by_offset.get(offset)
+        if note is not None and note.state is State.ALONE:
+            self.by_offset[offset] = note._replace(crashes=GUILTY - 1, state=State.RUNNING)
+
     def pause_left(self, offset: int) -> float:
         """Return the seconds until the retry of a message is due."""
         note = self.by_offset.get(offset)
@@ -127,9 +147,8 @@ class AttemptNotes:
         if pause:
             now = time.time()
             self._failed_at, due = int(now * _TICKS), math.ceil((now + min(pause, _LONGEST)) * _TICKS)
-        self.by_offset[offset] = Note(
-            attempt - 1, self.crashes(offset), state, due, error.encode("utf-8", "replace").decode()
-        )
+        crashes = 0 if pause or error else self.crashes(offset)  # a handler that has failed has not killed
+        self.by_offset[offset] = Note(attempt - 1, crashes, state, due, error.encode("utf-8", "replace").decode())
         self.changes += 1
 
     def forget(self, offsets: Iterable[int]) -> None:

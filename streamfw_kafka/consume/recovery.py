@@ -7,40 +7,35 @@ Theory of operation
     1. The next owner is *careful*. It delivers only messages that can begin at once, and commits their offsets first.
        This lasts until the partition's old messages are finished, or for `STEPS` commits. A deadly message further on
        causes another uncounted crash, nearer to the committed offset each time.
-    2. A crash now counts for the named messages, which become *suspects*. They run apart from all other messages of the
-       app, one by one (`Solo`). Very many run in groups first, which shrink with each crash.
-    3. A message that has died alone and has no attempt left becomes a dead letter without a delivery.
+    2. A crash now counts for the named messages, and the rules of `streamfw.brokerkit.suspects` apply to them.
 
-    A suspect does not count as alone while something else might run: a handler that does not end, or the handler of a
-    request. Then it takes `GUILTY` crashes. No commit names a message that cannot run, because its pause is not over or
-    another subscriber is alone.
+    No commit names a message that cannot run, because its pause is not over or another subscriber is alone.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
 from typing import Final
 
 from streamfw.broker import Subscription
-from streamfw.brokerkit.cancellation import ended
-from streamfw.outcome import DeadLetter
+from streamfw.brokerkit.suspects import LOOK, Isolator, bury, is_condemned, is_suspect, together
 
-from .attempts import GUILTY, State
+from .attempts import State
 from .membership import Membership
 from .partition import KafkaDelivery, OwnedPartition
 
 __all__ = ["MOST_AHEAD", "Recovery"]
 
+log = logging.getLogger("streamfw.kafka")
+
 MOST_AHEAD: Final = 2000  # messages that are read ahead, or named by one commit
 STEPS: Final = 2000  # commits of a careful source,
 STEPS_EACH: Final = 200  # or so many per partition, if that is more
-LOOK: Final = 0.05  # seconds between two looks at a condition that has no signal
-CLEARING: Final = 30.0  # seconds that a suspect waits for running handlers
-APART: Final = 300.0  # seconds that other messages wait for a suspect
-BURIAL: Final = 5.0  # seconds that they wait for its dead letter
+COMMIT: Final = 30.0  # seconds that messages wait for the commit that names them
 
 
 class Recovery:
@@ -54,23 +49,19 @@ class Recovery:
         self._pump = subscription.pump
         self.capacity = min(subscription.workers * (subscription.batch or 1), MOST_AHEAD)
         self.starved = False
-        self.needs_others = asyncio.Event()  # see `Alone`
         self._out: list[KafkaDelivery] = []  # delivered with care, and not settled
         self._steps = 0
-        self._entered = False
-        self._watching: asyncio.Task[None] | None = None
+        self._isolator = Isolator(subscription, self, log)
 
     async def close(self) -> None:
         """Let the other subscribers continue."""
-        if self._watching is not None:
-            await ended((self._watching,))
-        self._leave_solo()
+        await self._isolator.close()
 
     # -- modes
 
     def must_wait(self) -> bool:
         """Return whether nothing may be delivered now."""
-        if self._entered or self._excluded():
+        if self._isolator.active or self._excluded():
             return True
         return self._group.tells and not all([part.notes.armed for part in self._group.parts.values()])  # noqa: C419
 
@@ -139,11 +130,15 @@ class Recovery:
                 self._steps += self.starved
                 return []
         first = chosen[0]
-        if self._is_condemned(first):
+        if is_condemned(_recovered(first), first.attempt, self._subscription.attempts):
             _remove(queue, [first])
             await self._bury(first)
             return []
-        if not await (self._set_apart(chosen) if _crashes(first) else self._announce(chosen, State.RUNNING)):
+        if is_suspect(_recovered(first)):
+            begins = await self._set_apart(chosen)
+        else:
+            begins = await self._announce(chosen, State.RUNNING)
+        if not begins:
             return []
         _remove(queue, chosen)
         self._steps += 1
@@ -180,15 +175,15 @@ class Recovery:
                 break
             if not delivery.part.live or (delivery.lane is not None and lanes[delivery.lane] >= size):
                 continue
-            crashes = _crashes(delivery)
-            if chosen and (crashes != _crashes(chosen[0]) or delivery.part.notes.pause_left(delivery.offset)):
+            recovered = _recovered(delivery)
+            if chosen and (recovered != _recovered(chosen[0]) or delivery.part.notes.pause_left(delivery.offset)):
                 break
-            room = min(room, max(1, self.capacity >> 4 * crashes))
+            room = min(room, together(recovered, self.capacity))
             lanes[delivery.lane] += 1
             chosen.append(delivery)
         return chosen
 
-    async def _announce(self, chosen: list[KafkaDelivery], state: State) -> bool:
+    async def _announce(self, chosen: Sequence[KafkaDelivery], state: State) -> bool:
         """Commit that these messages begin. Return False if they must not begin after all."""
         _note(chosen, state)
         if await self._stored({one.part for one in chosen}) and not self._excluded():
@@ -199,7 +194,7 @@ class Recovery:
     async def _stored(self, parts: set[OwnedPartition]) -> bool:
         wanted = {part: part.notes.changes for part in parts}
         self._group.hurry()
-        end = time.monotonic() + CLEARING  # an outage must not stop the subscribers of other brokers for long
+        end = time.monotonic() + COMMIT  # an outage must not stop the subscribers of other brokers for long
         while not self._interrupted() and all(part.live for part in parts) and time.monotonic() < end:
             if not self._group.tells or all(part.notes.stored >= changes for part, changes in wanted.items()):
                 return True
@@ -214,86 +209,34 @@ class Recovery:
         if self._group.trouble is not None:
             await self.pause()
             return False
-        try:
-            quiet = await self._enter_solo()
-            alone = quiet and len(suspects) == 1
-            announced = not self._interrupted() and await self._announce(
-                suspects, State.ALONE if alone else State.RUNNING
-            )
-        except BaseException:
-            self._leave_solo()
-            raise
-        if announced:
-            self._watching = asyncio.create_task(self._watch(suspects))
-        else:
-            self._leave_solo()
-        return announced
+        return await self._isolator.begin(suspects, _recovered(suspects[0]), self._interrupted)
 
-    async def _enter_solo(self) -> bool:
-        """Return whether no handler of the app runs. A stop or a rebalance ends the wait."""
-        entering = asyncio.create_task(self._clear())
-        try:
-            while not entering.done() and not self._interrupted():
-                await asyncio.wait([entering], timeout=LOOK)
-        finally:
-            await ended((entering,))
-        return not entering.cancelled() and entering.result()
+    async def rests(self, seconds: float, but: Sequence[KafkaDelivery] = ()) -> bool:
+        """See `Evidence.rests`."""
+        return await self._pump.quiesce(seconds)
 
-    async def _clear(self) -> bool:
-        pump = self._pump
-        await pump.quiesce(CLEARING)  # first, because `Solo` keeps back only the retries that wait already
-        waiting, _ = pump.held
-        quiet = await pump.solo.enter(pump, CLEARING)
-        self._entered, pump.solo.alone = True, self
-        self.needs_others.clear()
-        return quiet and await pump.quiesce(LOOK) and pump.held[0] <= waiting
+    async def note_begin(self, suspects: Sequence[KafkaDelivery], alone: bool) -> bool:
+        """See `Evidence.note_begin`."""
+        return await self._announce(suspects, State.ALONE if alone else State.RUNNING)
 
-    def _leave_solo(self) -> None:
-        if self._entered:
-            self._entered = False
-            self._pump.solo.leave()
-            self._group.progress.set()
-
-    async def _watch(self, suspects: list[KafkaDelivery]) -> None:
-        """Keep the other subscribers waiting until the handlers of the suspects have ended, or need them."""
-        end = time.monotonic() + APART
-        try:
-            while not (await self._pump.quiesce(LOOK) or self.needs_others.is_set()) and time.monotonic() < end:
-                pass
-            self._no_longer_alone(suspects[0])
-            for one in suspects:
-                one.part.notes.changes += 1
-            await self._stored({one.part for one in suspects})  # the next crash is not theirs
-        finally:
-            self._leave_solo()
-
-    def _no_longer_alone(self, suspect: KafkaDelivery) -> None:
-        note = suspect.part.notes.by_offset.get(suspect.offset)
-        if note is not None and note.state is State.ALONE:
-            _note([suspect], State.RUNNING)
-            self._group.hurry()
-
-    def _is_condemned(self, delivery: KafkaDelivery) -> bool:
-        attempts = self._subscription.attempts
-        return attempts is not None and delivery.attempt > attempts and _crashes(delivery) >= GUILTY
+    async def note_end(self, suspects: Sequence[KafkaDelivery], survived: bool) -> None:
+        """See `Evidence.note_end`."""
+        for one in suspects:
+            if survived:
+                one.part.notes.survived(one.offset)
+            one.part.notes.changes += 1
+        await self._stored({one.part for one in suspects})  # the next crash is not theirs
+        self._group.progress.set()
 
     async def _bury(self, delivery: KafkaDelivery) -> None:
         """Make the dead letter, and commit that before another crash could repeat it."""
-        outcome = DeadLetter(
-            f"its process died while it was handled apart, and its {self._subscription.attempts} attempts are used up"
-        )
-        outcome.error_type = "ProcessDied"
-        delivery.attempt -= 1
-        self._pump.end_unhandled(delivery, outcome)
-        end = time.monotonic() + BURIAL
-        while _is_open(delivery) and time.monotonic() < end and not self._interrupted():
-            await self.pause()
+        await bury(self._subscription, delivery, lambda: _is_open(delivery) and not self._interrupted(), self.pause)
         delivery.part.notes.changes += 1
         await self._stored({delivery.part})
 
 
-def _crashes(delivery: KafkaDelivery) -> int:
-    return delivery.part.notes.crashes(delivery.offset)
+def _recovered(delivery: KafkaDelivery) -> int:
+    return delivery.part.notes.recovered(delivery.offset)
 
 
 def _is_open(delivery: KafkaDelivery) -> bool:
@@ -301,7 +244,7 @@ def _is_open(delivery: KafkaDelivery) -> bool:
     return delivery.part.live and delivery.offset in delivery.part.notes.by_offset
 
 
-def _note(deliveries: list[KafkaDelivery], state: State) -> None:
+def _note(deliveries: Sequence[KafkaDelivery], state: State) -> None:
     for one in deliveries:
         one.part.notes.note(one.offset, one.attempt, state)
 

@@ -54,7 +54,7 @@ class Note(msgspec.Struct, frozen=True, array_like=True):
     """The stored state of a message, or a number about its queue.
 
     - `count`: the next attempt, or that number. 0: the note was removed.
-    - `recovered`: as in `streamfw.brokerkit.leases.suspects`.
+    - `recovered`: as in `streamfw.brokerkit.suspects`.
     - `pause`: seconds after `written` (seconds since 1970) until the message is due.
     - `returned`: the message's ``x-delivery-count`` when the note was written.
     - `error`, `message_id`, `key`: of a retry, shortened and for people.

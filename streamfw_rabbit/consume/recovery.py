@@ -7,40 +7,32 @@ Theory of operation
 
     A *returned* message gets a note before it is delivered. The note describes the state after a crash, and is taken
     back when the message is settled, waits for a retry, or leaves in good order. So a note that the next process finds
-    is true, and the rules of `streamfw.brokerkit.leases.suspects` apply to it.
+    is true, and the rules of `streamfw.brokerkit.suspects` apply to it. A return without a note is no evidence,
+    because an orderly stop causes one too.
 
     At first, only messages are delivered that can begin at once. A killer is among these, because the messages before
     it were acknowledged. The number grows with the messages that have survived, so a backlog needs few writes. A crash
     uses no attempt of such a larger group, and only makes the next process deliver its messages with care.
 
     A message that cannot begin, because its pause lasts or its key waits, is delivered without a write.
+
+    Each crash brings all messages of the process nearer to a quorum queue's delivery limit. Without an order, *worn*
+    messages are published again, which resets their count. With an order they must keep their place. Then they run one
+    by one, and the first death alone ends a killer, so that it costs the others only one return.
 """
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import logging
 import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
-from contextlib import suppress
 from typing import Final
 
 from streamfw.broker import Delivery, Subscription
-from streamfw.brokerkit import Signal, ended
-from streamfw.brokerkit.leases.suspects import (
-    ALONE,
-    PATIENCE,
-    SURVIVED,
-    IsolatedSuspects,
-    is_condemned,
-    is_suspect,
-    mark,
-    names,
-    together,
-)
-from streamfw.outcome import DeadLetter
+from streamfw.brokerkit import Signal
+from streamfw.brokerkit.suspects import ALONE, SURVIVED, Isolator, bury, is_condemned, is_suspect, mark, together
 
 from .delivery import RabbitDelivery, returns_of
 from .notebook import Note, Notebook
@@ -50,9 +42,7 @@ __all__ = ["Recovery", "name_of"]
 log = logging.getLogger("streamfw.rabbit")
 
 _LOOK: Final = 0.05  # seconds without a settlement until delivered messages may be waiting for a limit
-_BURIAL: Final = 5.0  # seconds that other messages wait for a dead letter
 _WARY: Final = 100  # messages behind a suspect that are handled alone, if the delivery limit is near
-_FOR_EVER: Final = 1e9
 
 
 class _Case:
@@ -79,6 +69,10 @@ def name_of(delivery: RabbitDelivery) -> str:
     return digest.hexdigest()
 
 
+def _deliveries(cases: Iterable[_Case]) -> list[RabbitDelivery]:
+    return [case.delivery for case in cases]
+
+
 def _storable(text: str, size: int) -> str:
     return text[:size].encode(errors="backslashreplace")[:size].decode(errors="ignore")
 
@@ -88,7 +82,8 @@ class Recovery:
 
     - `worn`: from this ``x-delivery-count`` on, the server's delivery limit is near. None: there is no limit.
     - `exclusive`: one process at a time has the messages.
-    - `commit`: makes the source's settlements durable. `resume`: lets the held pump go on, if the source allows it.
+    - `commit`: makes the source's settlements durable.
+    - `renew`: publishes a copy of a message, and acknowledges the original. None: messages must keep their place.
     - `noted`: the cases that have a note, by the id of their delivery. Call `settled` while there are any.
     """
 
@@ -100,10 +95,11 @@ class Recovery:
         worn: int | None,
         exclusive: bool,
         commit: Callable[[], Awaitable[None]],
-        resume: Callable[[], None],
+        renew: Callable[[RabbitDelivery], None] | None = None,
+        resume: Callable[[], None] | None = None,
     ) -> None:
         self._subscription, self.notebook = subscription, notebook
-        self._worn, self._exclusive, self._commit, self._resume = worn, exclusive, commit, resume
+        self._worn, self._exclusive, self._commit, self._renew = worn, exclusive, commit, renew
         self._size = subscription.batch or 1
         self._capacity = subscription.workers * self._size
         self.queue: deque[_Case] = deque()
@@ -116,9 +112,8 @@ class Recovery:
         self._crashes_seen = False
         self._changes = 0  # of the queue by others, while `take` waits
         self._progress = Signal()
-        self._apart: asyncio.Task[None] | None = None
-        self._cleared: list[_Case] = []  # suspects that may be delivered now
-        self._delivered = asyncio.Event()
+        self._suspects: list[_Case] = []  # those of the latest isolation
+        self._isolator = Isolator(subscription, self, log)
 
     # -- arriving
 
@@ -148,7 +143,7 @@ class Recovery:
                 case.note, self.noted[id(delivery)] = note, case
                 delivery.attempt = max(delivery.attempt, note.count)
                 delivery.last_error = note.error
-                self._crashes_seen |= note.recovered > 1
+                self._crashes_seen |= is_suspect(note.recovered)
         return notes
 
     # -- delivering
@@ -157,12 +152,10 @@ class Recovery:
         """Return the next deliveries, or none after a short wait."""
         pump = self._subscription.pump
         self._last_step = time.monotonic()
-        if self._cleared:
-            suspects, self._cleared = self._cleared, []
-            self._delivered.set()
-            return self._deliver(suspects)
-        if self._apart is not None or pump.solo.holds(pump):
+        if self._isolator.active or pump.solo.holds(pump):
             await self._progress.wait_for(_LOOK)
+            return []
+        if await self._renew_worn():
             return []
         if passing := self._needing_no_note(limit):
             return self._deliver(passing)
@@ -175,14 +168,14 @@ class Recovery:
         elif self._is_condemned(chosen[0]):
             await self._bury(chosen[0])
         elif self._is_suspect(chosen[0]):
-            self._delivered.clear()
-            self._apart = asyncio.create_task(self._handle_apart(chosen), name="streamfw suspect")
-            self._apart.add_done_callback(self._together_again)
+            changes, recovered = self._changes, max(case.recovered for case in chosen)
+            self._suspects = chosen
+            if await self._isolator.begin(_deliveries(chosen), recovered, lambda: changes != self._changes):
+                return self._deliver(chosen)
         else:
             changes = self._changes
             for case in chosen:
-                # The uncounted first crash is a reason for suspicion too.
-                self._note_ahead(case, 2 if stride == 1 or case.recovered else 1)
+                self._note_ahead(case, case.recovered + 1, counted=stride == 1 or case.recovered > 0)
             await self.notebook.store()
             if changes == self._changes:
                 return self._deliver(chosen)
@@ -195,7 +188,7 @@ class Recovery:
                 self._out[id(case.delivery)] = case
             elif case.note is not None:
                 self._subscription.pump.postpone(case.delivery, case.note.pause_left())
-        return [case.delivery for case in cases]
+        return _deliveries(cases)
 
     def _remove(self, cases: list[_Case]) -> None:
         gone = set(cases)
@@ -240,7 +233,9 @@ class Recovery:
                 continue
             if chosen and suspect != self._is_suspect(chosen[0]):
                 break
-            limit = min(limit, self._together(case) if suspect else self._subscription.workers * share - busy)
+            limit = min(limit, self._subscription.workers * share - busy)
+            if suspect:
+                limit = min(limit, self._together(case))
             if len(chosen) >= limit:
                 break
             lanes[lane] += 1
@@ -259,29 +254,46 @@ class Recovery:
                     if lane is not None:
                         self._waiting_lanes.add(lane)
 
-    def _note_ahead(self, case: _Case, recovered: int) -> None:
-        """Put the note that is true if the process dies. With `recovered` of 1, it uses no attempt."""
+    def _note_ahead(self, case: _Case, recovered: int, counted: bool = True) -> None:
+        """Put the note that is true if the process dies. `counted`: the crash uses an attempt."""
         delivery = case.delivery
         case.ahead, self.noted[id(delivery)] = True, case
-        attempt = delivery.attempt + (recovered > 1)
-        self.notebook.put(case.name, Note(attempt, recovered, returned=returns_of(delivery.raw)))
+        self.notebook.put(case.name, Note(delivery.attempt + counted, recovered, returned=returns_of(delivery.raw)))
+
+    def _take_note_back(self, case: _Case) -> None:
+        if case.ahead:
+            case.ahead = False
+            self.notebook.put(case.name, Note(0) if case.note is None else Note(case.note.count, case.recovered))
 
     # -- suspects
 
     def _is_worn(self, case: _Case) -> bool:
-        return self._worn is not None and returns_of(case.delivery.raw) >= self._worn
+        if self._worn is None:
+            return False
+        returns = returns_of(case.delivery.raw)
+        # Returns that a message has not caused itself may be those of other killers, and more of them may follow.
+        foreign = returns - case.recovered % ALONE
+        return returns >= self._worn or (self._renew is None and foreign >= self._worn // 2)
+
+    async def _renew_worn(self) -> bool:
+        """Publish worn messages again before the next crash, unless they have run alone. Return whether any were."""
+        if self._renew is None or not self._crashes_seen:
+            return False
+        worn = [case for case in self.queue if case.recovered < ALONE and self._is_worn(case)]
+        if not worn:
+            return False
+        self._remove(worn)
+        for case in worn:
+            self._renew(case.delivery)
+        self.settled(_deliveries(worn))
+        await self._commit()
+        return True
 
     def _is_suspect(self, case: _Case) -> bool:
-        # Each crash brings all messages of the process nearer to the server's limit, so then none may be wasted.
-        if self._crashes_seen and self._survived < _WARY and self._is_worn(case):
-            return True
-        return is_suspect(case.recovered, case.delivery.attempt, None)  # the first recovery has used no attempt
+        return is_suspect(case.recovered) or (self._crashes_seen and self._survived < _WARY and self._is_worn(case))
 
     def _together(self, case: _Case) -> int:
-        if self._is_worn(case):
-            return 1
-        # Large batches shrink faster than by halves, because the delivery limit allows only a few crashes.
-        return max(together(case.recovered, self._subscription.workers), self._capacity >> 3 * (case.recovered - 1))
+        return 1 if self._is_worn(case) else together(case.recovered, self._capacity)
 
     def _is_condemned(self, case: _Case) -> bool:
         attempts = 0 if self._is_worn(case) else self._subscription.attempts
@@ -289,66 +301,41 @@ class Recovery:
 
     async def _bury(self, case: _Case) -> None:
         """Make the dead letter, and acknowledge its original before another crash could repeat it."""
-        delivery, attempts = case.delivery, self._subscription.attempts
-        why = "its queue's delivery limit is near, which would end other messages too"
-        if attempts is not None and delivery.attempt > attempts:
-            why = f"its {attempts} attempts are used up"
-        outcome = DeadLetter(f"its process died while it was handled alone, and {why}")
-        outcome.error_type = "ProcessDied"
-        delivery.attempt -= 1
+        delivery, attempts, changes = case.delivery, self._subscription.attempts, self._changes
+        why = ""
+        if attempts is None or delivery.attempt <= attempts:
+            why = "its queue's delivery limit is near, which would end other messages too"
         self._remove([case])
-        self._subscription.pump.end_unhandled(delivery, outcome)
-        end, changes = time.monotonic() + _BURIAL, self._changes
-        while id(delivery) in self.noted and changes == self._changes and time.monotonic() < end:
-            await self._progress.wait_for(_LOOK)
+
+        def is_open() -> bool:
+            return id(delivery) in self.noted and changes == self._changes
+
+        await bury(self._subscription, delivery, is_open, lambda: self._progress.wait_for(_LOOK), why)
         await self._commit()
 
-    async def _handle_apart(self, suspects: list[_Case]) -> None:
-        """Stop all handlers of the process, let `take` deliver the suspects, and run only these."""
-        pump, first = self._subscription.pump, suspects[0]
-        recovered = max(1, *(case.recovered for case in suspects))
-        isolated = None
-        pump.hold()
-        try:
-            quiet = await pump.quiesce(PATIENCE)
-            others_quiet = await pump.solo.enter(pump, PATIENCE if quiet else 0.0)
-            isolated = IsolatedSuspects(pump.solo, (), recovered)
-            alone = quiet and others_quiet and len(suspects) == 1
-            for case in suspects:
-                self._note_ahead(case, (mark(recovered, ALONE) if alone else recovered) + 1)
-            await self.notebook.store()
-            text = "messages %s of %r may have killed their process: they are handled apart from all others"
-            log.warning(text, names([case.delivery.message_id for case in suspects]), self._subscription)
-            self._cleared = suspects
-            self._progress.set()
-            await self._delivered.wait()
-            to_its_end = alone and recovered >= SURVIVED
-            over = not quiet or await self._run(suspects, isolated, None if to_its_end else PATIENCE)
-            if alone and first.ahead and (over or not to_its_end):
-                self._note_ahead(first, mark(recovered, SURVIVED) + 1)
-            await self.notebook.store()  # the next crash is not theirs
-        finally:
-            if isolated is not None:
-                isolated.end()
+    async def rests(self, seconds: float, but: Sequence[RabbitDelivery] = ()) -> bool:
+        """See `Evidence.rests`."""
+        return await self._subscription.pump.quiesce(seconds)
 
-    def _together_again(self, task: asyncio.Task[None]) -> None:
-        self._apart = None
-        self._resume()
+    async def note_begin(self, suspects: Sequence[RabbitDelivery], alone: bool) -> bool:
+        """See `Evidence.note_begin`."""
+        changes = self._changes
+        for case in self._suspects:
+            self._note_ahead(case, (mark(case.recovered, ALONE) if alone else case.recovered) + 1)
+        await self.notebook.store()
+        if changes == self._changes:
+            return True
+        for case in self._suspects:
+            self._take_note_back(case)
+        return False
+
+    async def note_end(self, suspects: Sequence[RabbitDelivery], survived: bool) -> None:
+        """See `Evidence.note_end`."""
+        first = self._suspects[0]
+        if survived and first.ahead:
+            self._note_ahead(first, mark(first.recovered, SURVIVED) + 1)
+        await self.notebook.store()  # the next crash is not theirs
         self._progress.set()
-
-    async def _run(self, suspects: list[_Case], isolated: IsolatedSuspects, seconds: float | None) -> bool:
-        """Let the held pump handle the suspects. Return False if they need other handlers, or outlast `seconds`."""
-        wanted = {id(case.delivery) for case in suspects}
-        running = asyncio.create_task(self._subscription.pump.quiesce(_FOR_EVER, lambda one: id(one) in wanted))
-        running.add_done_callback(lambda _: isolated.needs_others.set())
-        try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(seconds):
-                    await isolated.needs_others.wait()
-            return running.done()
-        finally:
-            running.cancel()
-            await asyncio.wait({running})  # it holds the pump when it ends
 
     # -- leaving
 
@@ -387,10 +374,8 @@ class Recovery:
         """Forget deliveries that return to the server although this process lives. Their former notes count again."""
         for delivery in deliveries:
             self._out.pop(id(delivery), None)
-            case = self.noted.pop(id(delivery), None)
-            if case is not None and case.ahead:
-                case.ahead = False
-                self.notebook.put(case.name, Note(0) if case.note is None else Note(case.note.count, case.recovered))
+            if (case := self.noted.pop(id(delivery), None)) is not None:
+                self._take_note_back(case)
 
     def take_out(self, wanted: Callable[[RabbitDelivery], bool]) -> Sequence[RabbitDelivery]:
         """Remove and return the queued deliveries that match."""
@@ -406,14 +391,11 @@ class Recovery:
     def interrupt(self) -> None:
         """Let a waiting `take` return nothing. Suspects that were delivered stay alone."""
         self._changes += 1
-        self._cleared = []
         self._progress.set()
-        if self._apart is not None and not self._delivered.is_set():
-            self._apart.cancel()
 
     def drop(self) -> None:
         """Forget all deliveries, because their channel or position is gone."""
-        self._delivered.clear()
+        self._isolator.end()
         self.interrupt()
         self.queue.clear()
         self.unread.clear()
@@ -422,7 +404,6 @@ class Recovery:
 
     async def close(self) -> None:
         """Forget all deliveries, and store their notes for the next process."""
+        await self._isolator.close()
         self.drop()
         await self.notebook.close()
-        if self._apart is not None:
-            await ended((self._apart,))

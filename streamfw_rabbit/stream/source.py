@@ -72,9 +72,7 @@ class StreamSource(Source):
         self._recovery: Recovery | None = None
         if has_notes(subscription, stream, settings):
             notebook = Notebook(queue_ladder(group_queue(stream.name, subscription.group)), consuming, publishing)
-            self._recovery = Recovery(
-                subscription, notebook, worn=None, exclusive=True, commit=self.commit_finished, resume=self._resume
-            )
+            self._recovery = Recovery(subscription, notebook, worn=None, exclusive=True, commit=self.commit_finished)
             self._readership.on_over = self._recovery.drop
         self._recovered: Reading | None = None  # the reading whose notes were looked for
         self._returned_below = 0  # an offset
@@ -160,11 +158,6 @@ class StreamSource(Source):
 
     def _is_returned(self, delivery: Delivery) -> bool:
         return isinstance(delivery, StreamDelivery) and delivery.offset < self._returned_below
-
-    def _resume(self) -> None:
-        if not self._stopped and self._readership.reader is not None:  # otherwise the next reader does it
-            self._subscription.pump.hold()
-            self._subscription.pump.release()
 
     def _take(self, limit: int, max_bytes: int) -> list[StreamDelivery]:
         readership = self._readership

@@ -1,6 +1,7 @@
 """Promises about processes that are killed."""
 
 import asyncio
+import re
 
 import pytest
 
@@ -10,6 +11,8 @@ from .cell import MORTAL, cells
 from .forms import SHORT
 
 DEATHS = 9  # no form needs more to find one deadly message with three attempts
+APART = "handled apart from all others"  # in the log
+UNRECORDED = re.compile(r"(.*advisory|mysql.*rowlock|postgres_own_rowlock|postgres_wal)-.*")
 
 
 @cells("postgres_rowlock-none mysql_lease-key", MORTAL)
@@ -94,3 +97,75 @@ async def test_a_killer_spares_the_other_broker(cell, killer_is):
         await cell.start(static=True, **options)
         await cell.until("both messages have ended", both_ended, tick=0.2)
     assert await dead() == ({killer} if ends else set())
+
+
+async def until_all_run(cell, member, jobs):
+    def all_run():
+        return all(any(entry.replica == member.name for entry in cell.begins(job)) for job in jobs)
+
+    await cell.until(f"{member.name} runs all jobs", all_run)
+
+
+@cells("rabbit_quorum-none sqlite_lease-key", MORTAL)
+@pytest.mark.parametrize("attempts", [2, pytest.param(1, marks=pytest.mark.soak)])
+async def test_a_deploy_and_one_kill_isolate_nothing(cell, attempts):
+    options = {"attempts": attempts, "workers": 4, "static": True, "beside": "sqlite", "drain": 0.1}
+    old = await cell.start(**options)
+    jobs = await cell.publish(*cell.items(4, act="hold"))
+    await until_all_run(cell, old, jobs)
+    await cell.stop(old)
+    victim = await cell.start(lease=3 * SHORT, **options)
+    await until_all_run(cell, victim, jobs)
+    await cell.kill(victim)
+    await until_all_run(cell, await cell.start(**options), jobs)
+    await cell.until_handled(await cell.publish(cell.item("unrelated"), beside=True))
+    cell.open_gate()
+    await cell.until_handled(jobs)
+    assert APART not in (cell.site.directory / "log").read_text()
+
+
+@cells("redis-key", [name for name in MORTAL if not UNRECORDED.fullmatch(name)])
+async def test_a_long_job_is_isolated_after_repeated_kills_and_the_state_says_so(cell):
+    options = {"attempts": 9, "static": True, "lease": 3 * SHORT, "beside": "sqlite"}
+    member = await cell.start(**options)
+    (job,) = await cell.publish(cell.item("key", "hold"))
+    for _ in range(3 if cell.form.endswith(("rabbit", "quorum", "classic", "stream")) else 2):
+        await until_all_run(cell, member, [job])
+        assert APART not in (cell.site.directory / "log").read_text()
+        await cell.kill(member)
+        member = await cell.start(**options)
+    await until_all_run(cell, member, [job])
+    await cell.until_state("working", "may have killed", "other subscribers wait")
+    (unrelated,) = await cell.publish(cell.item("unrelated"), beside=True)
+    cell.open_gate()
+    await cell.until_handled([job, unrelated])
+    assert cell.ledger.by_item("end")[job][0].place < cell.begins(unrelated)[0].place
+
+
+async def harmless_letters(cell, killers):
+    """Return the harmless ones of 60 messages that have become dead letters."""
+    options = {"attempts": 3, "workers": 4}
+    await cell.register(static=True, **options)
+    deadly = {number * 60 // killers for number in range(killers)}
+    items = [cell.item(f"key{number % 7}", "kill" if number in deadly else "") for number in range(60)]
+    await cell.publish(*items)
+
+    async def all_ended():
+        return set(items) <= {*cell.handled(), *await cell.letters()}
+
+    assert await restarted_until(cell, all_ended, 5 * killers, **options)
+    return [item for item in await cell.letters() if not item.act]
+
+
+MANY = ["rabbit_quorum-none", "rabbit_quorum-key", "rabbit_classic-key", "kafka_plain-key", "sqlite_lease-key"]
+
+
+@cells("", MANY)
+async def test_fourteen_killers_take_no_other_with_them(cell):
+    assert not await harmless_letters(cell, 14)
+
+
+@cells("", MANY[:2])
+async def test_many_killers(cell):
+    letters = await harmless_letters(cell, 24)
+    cell.judge("many killers", not letters, letters)

@@ -1,10 +1,11 @@
-"""Messages from before a crash that have to wait for the rate of their key."""
+"""Messages from before a crash that wait for the rate of their key, or run for long."""
 
+import asyncio
 import sqlite3
 from contextlib import closing
 
 from streamfw import App, Limit, Message
-from streamfw.brokerkit.leases import suspects
+from streamfw.brokerkit import suspects
 from tests.helpers import eventually
 
 
@@ -27,3 +28,53 @@ async def test_a_suspect_that_waits_for_a_rate_stops_nobody(tmp_path, monkeypatc
             marks = file.execute("select recovered from streamfw_message where message_key = 'hot'").fetchall()
     assert keys == ["hot", "other"]
     assert marks == [(suspects.SURVIVED + 2,)] * 2, "another's crash must not condemn them"
+
+
+async def suspected(path, *numbers):
+    """Return the brokers of an app whose jobs have been through two crashes."""
+    brokers = {"default": f"sqlite:///{path}"}
+    async with App(brokers=brokers).running() as publisher:
+        await publisher.publish_many("jobs", numbers)
+    with closing(sqlite3.connect(path, isolation_level=None)) as file:
+        file.execute("update streamfw_message set recovered = 2, attempts = 2")
+    return brokers
+
+
+async def test_a_subscriber_that_waits_for_a_suspect_names_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(suspects, "PATIENCE", 3600.0)
+    app, begun, go_on = App(brokers=await suspected(tmp_path / "queues.db", 1)), [], asyncio.Event()
+
+    @app.subscriber("jobs")
+    async def job(message: Message) -> None:
+        begun.append(message.message_id)
+        await go_on.wait()
+
+    @app.subscriber("mails")
+    async def mail(number: int) -> None: ...
+
+    async with app.running():
+        await eventually(lambda: begun)
+        health = app.health()
+        go_on.set()
+        await eventually(lambda: {one.state for one in app.health().states.values()} == {"idle"})
+    (waiting,) = [one for name, one in health.states.items() if "mail" in name]
+    assert waiting.state == "blocked" and f"message {begun[0]} of 'jobs' may have killed" in waiting.reason
+    assert health.ok, "a restart by a probe would be blamed on the suspect"
+
+
+async def test_long_suspects_stop_the_others_only_once(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(suspects, "PATIENCE", 0.2)
+    app, begun, go_on = App(brokers=await suspected(tmp_path / "queues.db", 1, 2, 3, 4)), [], asyncio.Event()
+
+    @app.subscriber("jobs", workers=4)
+    async def job(number: int) -> None:
+        begun.append(number)
+        monkeypatch.setattr(suspects, "PATIENCE", 3600.0)
+        await go_on.wait()
+
+    async with app.running():
+        try:
+            await eventually(lambda: len(begun) == 4)
+        finally:
+            go_on.set()
+    assert caplog.text.count("handled apart") == 1

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from streamfw.brokerkit.leases import suspects
+from streamfw.brokerkit import suspects
 from streamfw.message import ERROR_TYPE
 from streamfw.outcome import ACK, RELEASE, Retry
 from streamfw_postgres.consume.queue_source import QueueSource
@@ -117,7 +117,7 @@ async def test_after_a_crash_only_what_is_begun_at_once_is_claimed(on: Kit) -> N
         sizes.append(len(batch))
         handled += len(batch)
         await ack(source, batch)
-    assert sizes[:2] == [2, 2], "four suspects, half as many as workers at a time"
+    assert sizes[:2] == [1, 1], "four suspects, one by one"
     await on.connection.publish([outgoing("q") for _ in range(20)])
     assert [len(await fetch(source)), len(await fetch(source))] == [4, 16], "and then as ever"
 
@@ -151,13 +151,13 @@ async def test_two_sources_take_turns(on: Kit) -> None:
     assert not any(source.pump.aside for source in sources)  # type: ignore[attr-defined]
 
 
-async def test_stop_while_it_waits_for_its_turn_gives_it_back(on: Kit) -> None:
+async def test_a_suspect_is_not_held_while_another_is_alone(on: Kit) -> None:
     sources = [await on.open(name) for name in ("a", "b")]
     await on.connection.publish([outgoing("a"), outgoing("b")])
     await _recovered(on, recovered=2)
     (alone,) = await fetch(sources[0])
     waiting = asyncio.create_task(fetch(sources[1]))
-    await eventually(lambda: sources[1].isolation.entering is not None)
+    await asyncio.sleep(0)
     await sources[1].stop()
     assert await asyncio.wait_for(waiting, 5) == []
     assert [tuple(r) for r in await on.rows("attempt, recovered, token = 0")] == [(1, 102, False), (0, 2, True)]
@@ -165,7 +165,7 @@ async def test_stop_while_it_waits_for_its_turn_gives_it_back(on: Kit) -> None:
 
 
 async def test_a_suspect_that_lives_long_enough_lets_the_others_go_on(on: Kit, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("streamfw.brokerkit.leases.suspects.PATIENCE", 0.2)
+    monkeypatch.setattr("streamfw.brokerkit.suspects.PATIENCE", 0.2)
     other = RecordingPump()
     await on.open("other", pump=other)
     source = await on.open("q", attempts=3, dead_letter="d")
@@ -182,10 +182,10 @@ async def test_a_suspect_that_lives_long_enough_lets_the_others_go_on(on: Kit, m
     source = await on.open("q", attempts=3, dead_letter="d")
     (long,) = await fetch(source, 1)
     assert (long.body, long.attempt) == (b"long", 5)
-    assert source.isolation.watch is not None
+    assert source.isolation.isolator.watch is not None
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(asyncio.shield(source.isolation.watch), 0.5)
-    assert source.isolation.current is not None and not source.isolation.current.over.is_set() and other.aside
+        await asyncio.wait_for(asyncio.shield(source.isolation.isolator.watch), 0.5)
+    assert source.isolation.isolator.active and other.aside
     assert (await on.rows("recovered"))[0][0] == suspects.ALONE + 3
     await ack(source, [long])
     assert not other.aside
@@ -194,7 +194,7 @@ async def test_a_suspect_that_lives_long_enough_lets_the_others_go_on(on: Kit, m
 async def test_where_the_others_do_not_come_to_rest_it_is_not_marked_as_alone(
     on: Kit, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("streamfw.brokerkit.leases.suspects.PATIENCE", 0.1)
+    monkeypatch.setattr("streamfw.brokerkit.suspects.PATIENCE", 0.1)
     await on.open("other", pump=RecordingPump(busy=True))
     source = await on.open("q")
     await on.publish("q", b"1")
@@ -207,7 +207,7 @@ async def test_where_the_others_do_not_come_to_rest_it_is_not_marked_as_alone(
 async def test_a_suspect_whose_lease_ends_while_it_is_marked_is_not_condemned(on: Kit, monkeypatch) -> None:
     source = await on.open("q", attempts=1, dead_letter="d")
     await on.publish("q", b"harmless")
-    await _recovered(on, recovered=1, attempt=1)
+    await _recovered(on, recovered=2, attempt=2)
     mark, marks = source._table.mark, []
 
     async def slow_mark(row, recovered):
@@ -218,7 +218,7 @@ async def test_a_suspect_whose_lease_ends_while_it_is_marked_is_not_condemned(on
 
     monkeypatch.setattr(source._table, "mark", slow_mark)
     (delivery,) = await fetch(source)
-    assert marks == [suspects.ALONE + 1, 1, suspects.ALONE + 1] and not delivery.lost
+    assert marks == [suspects.ALONE + 2, 2, suspects.ALONE + 2] and not delivery.lost
     await ack(source, [delivery])
 
 
@@ -284,7 +284,7 @@ async def test_with_keys_in_order_nothing_overtakes_a_suspect(on: Kit) -> None:
         (0, 1, 3, False, False),
         (0, 9, 3, False, False),
         (1, 2, 3, False, False),
-        (1, 3, 3, True, False),
+        (1, 3, 3, False, False),
         (2, 1, None, True, False),
         (2, 4, 3, True, False),
         (102, 3, 3, True, False),
@@ -294,7 +294,7 @@ async def test_with_keys_in_order_nothing_overtakes_a_suspect(on: Kit) -> None:
     ],
 )
 def test_the_rules(recovered: int, attempt: int, attempts: int | None, suspect: bool, condemned: bool) -> None:
-    assert suspects.is_suspect(recovered, attempt, attempts) is suspect
+    assert suspects.is_suspect(recovered) is suspect
     assert suspects.is_condemned(recovered, attempt, attempts) is condemned
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from streamfw.brokerkit.leases import suspects
+from streamfw.brokerkit import suspects
 from streamfw.message import ERROR_TYPE
 from streamfw.outcome import ACK, Retry
 from streamfw_postgres.rowlock.source import RowLockSource

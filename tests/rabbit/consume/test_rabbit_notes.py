@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from streamfw import App, Message, Retry, subscriber
-from streamfw.brokerkit.leases.suspects import ALONE
+from streamfw.brokerkit.suspects import ALONE
 from streamfw.message import ERROR, ERROR_TYPE
 from streamfw_rabbit import RabbitBroker, RabbitQueue
 from streamfw_rabbit.connection import RabbitConnection

@@ -1,0 +1,214 @@
+"""Isolates and buries messages that may have killed their process, on every broker.
+
+A source supplies the evidence, as one number per message. `recovered` counts the crashes that are known to have
+happened while the message was delivered. An orderly stop adds nothing.
+
+- After a crash, a source delivers only what its workers can start at once. So the next crash counts only for messages
+  whose handlers ran.
+- From the second crash on, a message is a *suspect*. Suspects run while no other handler runs in the process: an eighth
+  of what the workers can take, an eighth of that after each further crash, and finally one by one.
+- A message beyond its attempts becomes a dead letter without its handler only if it was alone when the process died
+  (`recovered` from ALONE on). So no message is lost for another's crash, but crashes can cost deliveries beyond
+  `attempts`.
+- If a suspect survives for `PATIENCE`, or waits for a reply or for the limit of its key, that is stored (`recovered`
+  from SURVIVED on), and other handlers run again. If the process dies then, the suspect was not alone, and next time it
+  stays alone to its end.
+- A handler that has outlasted `PATIENCE` is not waited for again. While it runs no suspect can be alone, so suspects
+  begin at once and stop nothing.
+- Reply inboxes are never stopped, because a suspect may wait for a reply.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from itertools import count
+from logging import Logger
+from typing import Final, Generic, Protocol, TypeVar
+
+from streamfw.broker import Delivery, Subscription
+from streamfw.errors import BrokerError
+from streamfw.outcome import DeadLetter
+from streamfw.util.printable import one_line
+
+from .backoff import backoff
+from .cancellation import ended
+
+D = TypeVar("D", bound=Delivery)
+_D = TypeVar("_D", bound=Delivery, contravariant=True)
+
+ALONE, SURVIVED = 100, 1000
+PROCESS_DIED: Final = "ProcessDied"
+# Seconds to wait until no other handler runs, and seconds that a suspect has to survive before others run again.
+PATIENCE = 30.0
+LOOK: Final = 0.05  # seconds between two looks at a condition that has no signal
+_BURIAL: Final = 5.0  # seconds that other messages wait for a dead letter
+
+
+def is_suspect(recovered: int) -> bool:
+    """Return whether a message has to run apart from others."""
+    return recovered >= 2
+
+
+def is_condemned(recovered: int, attempt: int, attempts: int | None) -> bool:
+    """Return whether a message is beyond its attempts and has died alone. `attempt` includes this delivery."""
+    return attempts is not None and attempt > attempts and ALONE <= recovered < SURVIVED
+
+
+def together(recovered: int, capacity: int) -> int:
+    """Return how many messages may begin with this one. `capacity`: how many the workers can take."""
+    return max(1, capacity >> 3 * max(0, recovered - 1))
+
+
+def mark(recovered: int, level: int) -> int:
+    """Return `recovered` with its level set to ALONE or SURVIVED."""
+    return level + min(recovered % ALONE, 50)
+
+
+def names(ids: Sequence[str]) -> str:
+    """Return a few message ids for a log line."""
+    return ", ".join(map(one_line, ids[:5])) + (f" and {len(ids) - 5} more" if len(ids) > 5 else "")
+
+
+def cause_of_death(attempts: int | None, why: str = "") -> str:
+    """Return the reason in the dead letter of a condemned message. `why` it ends, if it has attempts left."""
+    why = why or f"its {attempts} attempts are used up"
+    return f"its process died or stopped responding while it was handled alone, and {why}"
+
+
+async def bury(
+    subscription: Subscription,
+    delivery: Delivery,
+    is_open: Callable[[], bool],
+    pause: Callable[[], Awaitable[object]],
+    why: str = "",
+) -> None:
+    """Let the pump make the dead letter of a condemned message, and wait a while until the message is settled."""
+    outcome = DeadLetter(cause_of_death(subscription.attempts, why))
+    outcome.error_type = PROCESS_DIED
+    delivery.attempt -= 1
+    subscription.pump.end_unhandled(delivery, outcome)
+    end = time.monotonic() + _BURIAL
+    while is_open() and time.monotonic() < end:
+        await pause()
+
+
+class Evidence(Protocol[_D]):
+    """The facts that a source knows and stores about its suspects."""
+
+    async def rests(self, seconds: float, but: Sequence[_D] = ()) -> bool:
+        """Wait at most `seconds` until no delivery of the source runs or is about to. Return whether that is so. `but`:
+        suspects that were not delivered yet."""
+
+    async def note_begin(self, suspects: Sequence[_D], alone: bool) -> bool:
+        """Store that the suspects begin. `alone`: a crash now proves the only one guilty. Return False if they must not
+        begin after all. May raise `BrokerError`."""
+
+    async def note_end(self, suspects: Sequence[_D], survived: bool) -> None:
+        """Store that other handlers run again. `survived`: a crash no longer proves the only suspect guilty, which
+        matters if it is not settled yet. With a `BrokerError`, it stays alone."""
+
+
+class Isolator(Generic[D]):
+    """Runs the suspects of one source while no other handler runs in the process.
+
+    `active`: the other handlers are stopped. The source must deliver nothing else meanwhile.
+    """
+
+    def __init__(self, subscription: Subscription, evidence: Evidence[D], log: Logger) -> None:
+        self._subscription, self._evidence, self._log = subscription, evidence, log
+        self.active = False
+        self.needs_others = asyncio.Event()  # see `Alone`
+        self.watch: asyncio.Task[None] | None = None
+
+    async def begin(self, suspects: Sequence[D], recovered: int, interrupted: Callable[[], bool]) -> bool:
+        """Stop the other handlers, and store the evidence. If this returns True, `Source.fetch` must return the
+        suspects without another suspension. `recovered`: their highest count. `interrupted` ends the wait."""
+        clearing = asyncio.create_task(self._clear(suspects, insist=recovered >= SURVIVED), name="streamfw suspect")
+        try:
+            try:
+                while not clearing.done() and not interrupted():
+                    await asyncio.wait([clearing], timeout=LOOK)
+            finally:
+                await ended((clearing,))
+            quiet = not clearing.cancelled() and clearing.result()
+            alone = quiet and len(suspects) == 1
+            begins = not clearing.cancelled() and not interrupted() and await self._evidence.note_begin(suspects, alone)
+        except BaseException:
+            self.end()
+            raise
+        if not begins or not (quiet or recovered >= SURVIVED):  # beside a running handler, a crash would prove nothing
+            self.end()
+            return begins
+        text = "messages %s of %r may have killed their process: they are handled apart from all others"
+        self._log.warning(text, _ids(suspects), self._subscription)
+        self.watch = asyncio.create_task(self._watch(suspects, recovered, alone), name="streamfw suspect")
+        return True
+
+    async def _clear(self, suspects: Sequence[D], insist: bool) -> bool:
+        """Return whether no handler of the app runs. `insist`: wait even for those that have outlasted a wait."""
+        pump, rests = self._subscription.pump, self._evidence.rests
+        solo, end = pump.solo, time.monotonic() + PATIENCE
+
+        def patience() -> float:
+            return 0.0 if solo.has_long_runner and not insist else max(0.0, end - time.monotonic())
+
+        name = self._subscription.name
+        await rests(patience(), suspects)  # the other subscribers need not wait for this
+        reason = f"message {_ids(suspects)} of {name!r} may have killed its process and must run apart"
+        quiet = await solo.enter(pump, patience, reason)
+        self.active, solo.alone = True, self
+        quiet = await rests(patience(), suspects) and quiet  # it may have stood aside for another source
+        solo.keep_retries_waiting()
+        self.needs_others.clear()
+        if not quiet:
+            solo.note_long_runners()
+        return quiet
+
+    async def _watch(self, suspects: Sequence[D], recovered: int, alone: bool) -> None:
+        """Let other handlers run again when the suspects have ended, need them, or have survived for `PATIENCE`."""
+        evidence = self._evidence
+        to_its_end = alone and recovered >= SURVIVED
+        end = time.monotonic() + PATIENCE
+        try:
+            while not (over := await evidence.rests(LOOK)) and not self.needs_others.is_set():
+                if not to_its_end and time.monotonic() >= end:
+                    self._subscription.pump.solo.note_long_runners()
+                    break
+            await self._note_end(suspects, survived=alone and (over or not to_its_end))
+        finally:
+            if self.watch is asyncio.current_task():
+                self.watch = None
+                self.end()
+
+    async def _note_end(self, suspects: Sequence[D], survived: bool) -> None:
+        """Try until it is stored, because the evidence still says that the suspect is alone."""
+        for failures in count():
+            try:
+                await self._evidence.note_end(suspects, survived)
+                return
+            except BrokerError as error:
+                if not failures:
+                    self._log.warning("a suspect stays alone: %s", error)
+                await asyncio.sleep(backoff(failures))
+
+    def end(self) -> None:
+        """Let other handlers run again, without storing anything. May be called more than once."""
+        if self.watch is not None:
+            self.watch.cancel()
+            self.watch = None
+        if self.active:
+            self.active = False
+            self._subscription.pump.solo.leave()
+
+    async def close(self) -> None:
+        """Like `end`, and wait for the task that watches the suspects."""
+        watch = self.watch
+        self.end()
+        if watch is not None:
+            await ended((watch,))
+
+
+def _ids(suspects: Sequence[Delivery]) -> str:
+    return names([one.message_id for one in suspects])
