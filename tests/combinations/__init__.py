@@ -7,8 +7,12 @@
     publishers  each way to publish
     replicas    running apps, and their health
     scenario    the steps of a case
+    history     its events, and its change of configuration
+    conduct     slow and ill handlers
+    logins      the rights of neighbours
     ledger      the record that publishers and handlers write
-    oracle      the rules, and their documented exceptions
+    oracle      the rules
+    excuses     their documented exceptions
     running     many cases at the same time
 
 A new feature adds its value to `cases.AXES`, and its meaning to `service` or `publishers`.

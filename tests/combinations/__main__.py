@@ -50,7 +50,7 @@ def main():
         parser.error(str(error))
     keep_files_in_memory()
     directory = Path(tempfile.mkdtemp(prefix="streamfw-combinations-"))
-    with servers(run_directory(f"combinations-{os.getpid()}"), {case.source for case in cases}) as running:
+    with servers(run_directory(f"combinations-{os.getpid()}"), cases) as running:
         pace = {"processes": options.processes, "at_once": options.at_once, "patience": options.patience}
         failures, counts = run(cases, running, directory, **pace)
     print(f"{len(cases) - len(failures)} of {len(cases)} cases passed: {counts}")

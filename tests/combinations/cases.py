@@ -6,6 +6,10 @@ from itertools import combinations, product
 
 from allpairspy import AllPairs
 
+# outage: longer than the lease. blip: shorter. timeout: the server's own. deploy: a rolling one.
+_EVENTS = ["none", "join", "leave", "restart", "deploy", "pause", "kill", "outage", "blip", "timeout"]
+_IN_A_ROW = ("event", "second", "third")
+
 AXES = {  # the first value is the default
     "source": [
         "lease",
@@ -20,7 +24,13 @@ AXES = {  # the first value is the default
         "sqlite",
         "mysql",
     ],
-    "event": ["none", "join", "leave", "restart", "pause", "kill", "failing", "outage"],
+    "event": [*_EVENTS, "failing"],  # the key keeps failing through the later events
+    "second": _EVENTS,
+    "third": _EVENTS,
+    "pace": ["quick", "slow"],  # slow handlers outlast the lease, the drain and the server's timeouts
+    "peer": ["none", "failing", "blocking", "narrow"],  # an unequal replica, which runs beside the others
+    "change": ["none", "name", "group", "url", "move"],  # of the configuration
+    "target": ["none", "kafka", "rabbit", "redis", "postgres", "mysql", "sqlite"],  # of a move
     "publisher": ["plain", "many", "unique", "replace", "delayed", "handler", "foreign", "sqs"],
     "using": ["none", "asyncpg", "psycopg", "sqlalchemy", "scoped", "django"],
     "outbox": ["none", "table", "wal", "always", "tracked"],
@@ -38,7 +48,7 @@ AXES = {  # the first value is the default
     "limit": ["none", "running", "rate", "key"],
     "layers": ["none", "middleware", "tracing"],  # with tracing, an operator also has the dashboard open
     "sessions": ["lasting", "expiring"],
-    "neighbours": ["none", "group", "app"],
+    "neighbours": ["none", "group", "app", "login"],  # login: another app, and each has only the rights that it needs
     "store": ["none", "db"],  # the app's setting; with it, the code names no broker
     "pooler": ["none", "transaction", "direct"],  # PgBouncer in transaction mode, without and with a direct URL
     "jobs": ["none", "records", "cancel", "sets"],  # with sets, each publish is one
@@ -65,8 +75,25 @@ class Case(namedtuple("Case", AXES, defaults=[values[0] for values in AXES.value
         return all(getattr(self, axis) in values for axis, values in pattern.items())
 
     @property
+    def events(self):
+        return [getattr(self, axis) for axis in _IN_A_ROW if getattr(self, axis) != "none"]
+
+    def has(self, *events):
+        return any(event in events for event in self.events)
+
+    @property
+    def has_other_app(self):
+        return self.neighbours in ("app", "login")
+
+    @property
     def on_postgres(self):
         return self.source in ("lease", "rowlock", "advisory", "wal")
+
+    @property
+    def locks_rows(self):
+        if self.source == "mysql":
+            return (self.order, self.workers) == ("none", "8") and self.limit != "key" and self.change != "move"
+        return self.source == "rowlock"
 
     @property
     def relayed(self):
@@ -80,7 +107,7 @@ class Case(namedtuple("Case", AXES, defaults=[values[0] for values in AXES.value
 
     @property
     def crashes(self):
-        return self.event in ("kill", "outage")
+        return self.has("kill", "outage", "blip", "timeout") or (self.peer, self.pace) == ("blocking", "slow")
 
     @property
     def in_sql(self):
@@ -90,11 +117,16 @@ class Case(namedtuple("Case", AXES, defaults=[values[0] for values in AXES.value
 
     @property
     def in_mysql(self):
-        return self.transaction == "own" and self.source == "mysql"
+        return self.source == "mysql" and self._in_the_source
 
     @property
     def in_sqlite(self):
-        return self.transaction == "own" and self.source == "sqlite"
+        return self.source == "sqlite" and self._in_the_source
+
+    @property
+    def _in_the_source(self):
+        """In a move, the first broker is also the store."""
+        return self.transaction == "own" or (self.transaction == "store" and self.change == "move")
 
     @property
     def in_kafka(self):
@@ -106,6 +138,11 @@ def when(**given):
     """Return a pattern of cases. "a b" means one of these values, and "not a b" any other."""
     words = {axis: set(text.split()) for axis, text in given.items()}
     return {axis: set(AXES[axis]) - some if "not" in some else some for axis, some in words.items()}
+
+
+def whenever(events, **given):
+    """Return the patterns of cases that have one of these events, at any place of their history."""
+    return [when(**{axis: events}, **given) for axis in _IN_A_ROW]
 
 
 REFUSED = [  # by build(), with these words
@@ -131,9 +168,9 @@ REFUSED = [  # by build(), with these words
     (when(queue="shared", limit="not none", store="none"), "cannot keep it over all processes"),
     (when(handler="batch", limit="key"), "batch"),
     (when(inbox="transactional", transaction="none"), "does not run in a transaction of it"),
-    (  # an outage cuts only Postgres, so the marks are there
-        when(inbox="transactional", source="mysql", transaction="own", event="outage"),
-        "does not run in a transaction of it",
+    *(  # an outage cuts only Postgres, so the marks are there
+        (pattern, "does not run in a transaction of it")
+        for pattern in whenever("outage", inbox="transactional", source="mysql", transaction="own")
     ),
     (when(inbox="transactional", marks="other"), "does not run in a transaction of it"),
     (when(inbox="transactional", source="kafka", transaction="own"), "does not run in a transaction of it"),
@@ -166,8 +203,13 @@ IMPOSSIBLE = [  # there is no such program
     (when(source="wal", publisher="not foreign"), "changes come from SQL"),
     (when(source="wal", outbox="not none"), "an outbox cannot send to a table"),
     (when(source="memory", publisher="foreign"), "memory has no other clients"),
-    (when(source="sqlite", transaction="own", event="not none failing"), "a held handler would stop all publishes"),
-    (when(source="memory", event="kill"), "memory ends with its process"),
+    *(
+        (when(source="sqlite", **in_file, **held), "a held handler would stop all publishes")
+        for in_file in ({"transaction": "own"}, {"transaction": "store", "change": "move"})
+        for held in ({"event": "not none failing"}, {"second": "not none"}, {"pace": "slow"}, {"peer": "blocking"})
+    ),
+    *((pattern, "memory ends with its process") for pattern in whenever("kill", source="memory")),
+    (when(source="memory", peer="blocking"), "memory has one process"),
     (
         when(source="kafka rabbit stream redis", publisher="unique replace", store="none"),
         "the broker has no unique messages",
@@ -203,16 +245,51 @@ IMPOSSIBLE = [  # there is no such program
     ),
     (when(orm="django", handler="not def"), "Django's transactions block"),
     (when(commits="not quick", transaction="none", using="none", source="not wal"), "there is no commit"),
-    (
-        when(
-            event="outage",
-            source="not lease rowlock advisory wal",
-            transaction="not store",
-            inbox="none",
-            outbox="none",
-        ),
-        "there is no store",
+    *(
+        (pattern, "there is no store")
+        for event, source in (("outage", "not lease rowlock advisory wal"), ("blip", "memory kafka rabbit stream"))
+        for pattern in whenever(event, source=source, transaction="not store", inbox="none", outbox="none")
     ),
+    *(
+        (pattern, "no timeout of a server applies")
+        for more in (
+            {"source": "not rabbit rowlock", "transaction": "none"},
+            {"source": "memory kafka redis sqlite mysql", "transaction": "own"},
+        )
+        for pattern in whenever("timeout", **more)
+    ),
+    (when(event="none", second="not none"), "a history has no gaps"),
+    (when(second="none", third="not none"), "a history has no gaps"),
+    (when(peer="narrow", workers="1"), "no replica has fewer workers than one"),
+    (when(peer="blocking", children="replaced"), "a child process does not block the event loop"),
+    (when(change="group", neighbours="group"), "the second group is there already"),
+    (when(change="group", queue="own"), "a service's table has no groups"),
+    (when(change="url", source="memory"), "another URL is another memory"),
+    (when(change="not move", target="not none"), "only a move has a target"),
+    (when(change="move", target="none"), "a move needs a target"),
+    *(
+        (when(change="move", **other), "moving.md begins with a database that is also the store, and two groups")
+        for other in (
+            {"source": "not lease sqlite mysql"},
+            {"store": "none"},
+            {"outbox": "not table"},
+            {"queue": "not plain"},
+            {"pooler": "not none"},
+            {"marks": "other"},
+            {"neighbours": "not group"},
+            {"publisher": "foreign"},
+        )
+    ),
+    (when(change="move", source="not lease", using="not none"), "the suite's drivers are those of Postgres"),
+    *(
+        (pattern, "this server has no Postgres")
+        for pattern in whenever("outage timeout", change="move", source="not lease")
+    ),
+    *((when(source=one, target=one), "the target is another broker") for one in ("sqlite", "mysql")),
+    (when(source="lease", target="postgres"), "the target is another broker"),
+    (when(neighbours="login", source="not lease rabbit redis"), "the manual advises no rights for this source"),
+    (when(neighbours="login", queue="not plain"), "the manual advises no rights for this source"),
+    (when(neighbours="login", pooler="not none"), "the test's pooler knows one login"),
 ]
 _EXCLUDED = [pattern for pattern, _ in REFUSED + IMPOSSIBLE]
 
@@ -248,6 +325,12 @@ def completed(given, rng, excluded=_EXCLUDED):
     return search(_choices(given))
 
 
+def _with_a_history(given, rng):
+    """Return `completed`, with none to three events. Most values of an event's axis would make it three."""
+    end = _IN_A_ROW[rng.choice((0, 1, 1, 1, 2, 2, 3)) :]
+    return completed(dict.fromkeys(end, "none") | given, rng) or completed(given, rng)
+
+
 def random_cases(seed, count, given=None):
     """Return cases that build. Each begins with one random value, so that rare values come often enough."""
     rng, found = random.Random(seed), []
@@ -255,34 +338,41 @@ def random_cases(seed, count, given=None):
     if completed(given or {}, rng) is None:
         raise ValueError("no case that builds has these values")
     while len(found) < count:
-        if case := completed(dict([rng.choice(values)]) | (given or {}), rng):
+        if case := _with_a_history(dict([rng.choice(values)]) | (given or {}), rng):
             found.append(case)
     return found
 
 
+_PAIRED = [axis for axis in AXES if axis not in ("second", "third", "target")]
+
+
 def pairs_of(case):
-    return set(combinations(zip(AXES, case, strict=True), 2))
+    """An event counts at any place of the history. A target is paired only by `make soak`."""
+    events = case.events or ["none"]
+    histories = ([(axis, event if axis == "event" else getattr(case, axis)) for axis in _PAIRED] for event in events)
+    return {pair for values in histories for pair in combinations(values, 2)}
 
 
 def pairwise():
     """Return cases that cover every pair of values among the cases that build."""
     rng = random.Random(1)
+    columns = [axis for axis in _PAIRED if axis != "event"]
 
-    def open_to(given):
-        return _narrowed(_choices(dict(given)), _EXCLUDED) is not None
+    def open_to(row):
+        return _narrowed(_choices(dict(zip(columns, row, strict=False))), _EXCLUDED) is not None
 
-    rows = AllPairs(list(AXES.values()), filter_func=lambda row: open_to(zip(AXES, row, strict=False)))
-    found = [Case(*row) for row in rows]
+    rows = AllPairs([AXES[axis] for axis in columns], filter_func=open_to)
+    found = [_with_a_history(dict(zip(columns, row, strict=True)), rng) for row in rows]
     # With a filter, the library stops at its first row without a new pair. The remaining pairs get cases here.
     covered = set().union(*map(pairs_of, found))
-    every = (((a, x), (b, y)) for a, b in combinations(AXES, 2) for x, y in product(AXES[a], AXES[b]))
+    every = (((a, x), (b, y)) for a, b in combinations(_PAIRED, 2) for x, y in product(AXES[a], AXES[b]))
     missing = [pair for pair in every if pair not in covered and completed(dict(pair), rng)]
     while missing:
         given = {}
         for pair in missing:
             if all(given.get(axis, value) == value for axis, value in pair) and completed(given | dict(pair), rng):
                 given |= dict(pair)
-        found.append(completed(given, rng))
+        found.append(completed({"second": "none"} | given, rng))
         covered = pairs_of(found[-1])
         missing = [pair for pair in missing if pair not in covered]
     return found

@@ -11,6 +11,15 @@ import msgspec
 
 MAIN, LATE, OTHER = "main", "late", "other"  # the groups: the service, its lagging neighbour, and another app
 BAD = "bad"  # the key that always fails
+PEER = "peer"  # the unequal replica
+OLD, NEW, BACK = "old", "new", "back"  # the configurations: before the case's change, after it, and after a move back
+
+# The timers, scaled down, in seconds.
+SHORT, LONG = 3.0, 600.0  # leases that the scenario lets end, and those that no load may end
+BLIP = 0.8 * SHORT
+TIMEOUT = 3.0  # of the servers
+DRAIN, REBALANCE = 2.0, 1.0  # where handlers are slow
+SLOW = 4.6  # such a handler
 
 
 class Failure(Exception):
@@ -22,8 +31,8 @@ class Hopeless(Exception):
 
 
 class Item(msgspec.Struct, frozen=True):
-    """A payload. `act`: its handler waits ("hold"), a copy may follow at once ("twice"), or a value of `commits`.
-    It expires before its first attempt ("stale"), or is cancelled while its handler runs ("cancel")."""
+    """A payload. `act`: its handler waits ("hold", or "fill" for a limit), a copy may follow at once ("twice"), or a
+    value of `commits`. It expires before its first attempt ("stale"), or is cancelled while it runs ("cancel")."""
 
     key: str
     number: int
@@ -38,11 +47,14 @@ class Entry(msgspec.Struct, omit_defaults=True, repr_omit_defaults=True):
     """One fact. Its `kind` is one of these:
 
     - of publishers: publishing, committing, committed, undone, kept (a unique message was waiting), id, set
-    - of handlers: begin, handled, failed and end, which share a `call`; acted, misnamed, rolled back, merged
+    - of handlers: begin, handled, failed, ill and end, which share a `call`; acted, misnamed, rolled back, merged
+    - of replicas: blocked, unblocked, paused, resumed
     - of providers: provided, cleaned up
-    - of the scenario: released, paused, drained, killed, away, back, recovered, give up, cancelled, finished
+    - of the scenario: released, give up, cancelled, saturated, finished
+    - of its history: starting, subscribed, stopping, drained, killed, pause, resume, away, back, recovered, and
+      settling and settled, between which the replicas have had time to store the outcomes that they had
     - of mishaps: stuck, crashed, traceback
-    - observations: effect, dead, record, health, log, rows
+    - observations: effect, dead, record, health, log, rows, stalled (this machine, for `count` milliseconds)
     """
 
     kind: str
@@ -90,6 +102,7 @@ class Ledger:
 
 
 CURRENT = ContextVar("ledger", default=None)
+REPLICA = ContextVar("replica", default="")
 
 
 class LogToLedger(logging.Handler):
@@ -97,7 +110,7 @@ class LogToLedger(logging.Handler):
 
     def emit(self, record):
         if ledger := CURRENT.get():
-            ledger.note("log", text=self.format(record), count=record.levelno)
+            ledger.note("log", text=self.format(record), replica=REPLICA.get(), count=record.levelno)
 
     def install(self):
         logging.getLogger().addHandler(self)

@@ -4,13 +4,14 @@ No rule has an upper bound on time. Each exception names the page that states it
 """
 
 import re
-from collections import Counter
-from itertools import combinations
+from collections import Counter, defaultdict
+from itertools import combinations, pairwise
 
-from .ledger import BAD, LATE, MAIN, OTHER
+from .excuses import ends_late, ends_of_calls, is_resent, moments, outlasted, repeats, was_rolled_back
+from .ledger import BAD, LATE, MAIN, NEW, OTHER
 
 RUNNING, RATE, PER = 2, 6, 1.5  # Limit(RUNNING), Limit(RATE, per=PER)
-LOG_LINES, JOBS_PER_PROCESS = 60, 12
+LOG_LINES, LINES_OF_A_REPLICA, JOBS_PER_PROCESS = 60, 15, 12
 KEPT_TABLES = {
     r".*migration.*": "the versions of the schema",
     r"consumer": "groups stay until they are removed",
@@ -26,7 +27,8 @@ KEPT_TABLES = {
 
 
 def groups_of(case):
-    return {"none": [MAIN], "group": [MAIN, LATE], "app": [MAIN, OTHER]}[case.neighbours]
+    late = case.neighbours == "group" or case.change == "group"
+    return [MAIN] + [LATE] * late + [OTHER] * case.has_other_app
 
 
 def _app_of(group):
@@ -50,6 +52,10 @@ def missing(case, ledger, group, kind="handled"):
         return case.publisher == "replace" and other.number > item.number
 
     def is_owed(item):
+        if (group, case.change) == (LATE, "group"):  # brokers.md, "new group"
+            subscribed = ledger.of("subscribed")
+            if not subscribed or committing[item][0].place < subscribed[0].place:
+                return False
         if item.act == "stale":
             return case.expiry == "dead" and group == MAIN
         return not (item.act == "cancel" and group == MAIN)
@@ -93,29 +99,42 @@ def nothing_strays(case, ledger):
         yield f"{entry.items} arrived at the name {entry.text}"
 
 
-def is_resent(case):
-    """outbox-and-inbox.md: a tracked message comes again after `again`, without order. Only here is `again` short."""
-    return case.outbox == "tracked" and case.crashes
-
-
-def _rolled_back(ledger, item, run):
-    """transactions.md, "Shared commits": this success was undone before the item's next one."""
-    later = (one.place for one in ledger.by_item("handled", run.group)[item] if one.place > run.place)
-    again = next(later, 0)
-    return any(run.place < one.place < again for one in ledger.by_item("rolled back", run.group).get(item, ()))
+def _overtaken(ledger, items):
+    """Yield the pairs that are in this order, although the second was committed before the first was published."""
+    published, committed = ledger.by_item("publishing"), ledger.by_item("committed")
+    for first, second in combinations([item for item in items if item in committed], 2):
+        if first.key == second.key and committed[second][0].place < published[first][0].place:
+            yield first, second
 
 
 def keys_keep_their_order(case, ledger):
+    """The first successes are in order. So are the last ones, because a repeat also repeats what followed."""
     if case.order == "none" or is_resent(case):
         return
-    published, committed = ledger.by_item("publishing"), ledger.by_item("committed")
     for group in groups_of(case):
-        for kind in ("handled", "effect"):
-            runs = [(item, run) for run in ledger.of(kind, group) for item in run.items if item in committed]
-            seen = dict.fromkeys(item for item, run in runs if kind == "effect" or not _rolled_back(ledger, item, run))
-            for first, second in combinations(seen, 2):
-                if first.key == second.key and committed[second][0].place < published[first][0].place:
-                    yield f"{first} overtook {second} in {group} ({kind})"
+        runs = [(item, run) for run in ledger.of("handled", group) for item in run.items]
+        lasting = [item for item, run in runs if not was_rolled_back(ledger, item, run)]
+        effects = [item for run in ledger.of("effect", group) for item in run.items]
+        for kind, items in (("handled", lasting), ("effect", effects)):
+            for first, second in _overtaken(ledger, dict.fromkeys(items)):
+                yield f"{first} overtook {second} in {group} ({kind})"
+        timely = [item for item, run in runs if not ends_late(case, ledger, item, run)]
+        for first, second in _overtaken(ledger, list(dict.fromkeys(reversed(timely)))[::-1]):
+            yield f"{second} ended after {first} in {group}"
+
+
+def handlers_of_a_key_never_overlap(case, ledger):
+    if case.order == "none":
+        return
+    ends = ends_of_calls(ledger)
+    for group in groups_of(case):
+        for first, second in combinations(ledger.of("begin", group), 2):
+            if second.place > ends[first.call] or not {one.key for one in first.items} & {
+                one.key for one in second.items
+            }:
+                continue
+            if not _either_outlasted(case, ledger, first, second):
+                yield f"{second.items} began in {second.replica} while {first.items} ran in {first.replica}"
 
 
 def _exactly_once(case):
@@ -126,77 +145,12 @@ def _exactly_once(case):
     return case.transaction == "own" and settles_in_it and case.outbox == "none" and case.inbox == "none"
 
 
-LEASE_ENDED = re.compile(
-    r"the leases? of \d+ messages (in work has|have) ended|what is out is lost|settlements came too late"
-    r"|ended by another owner|this process was suspended, or its event loop was blocked; reading"
-)
-
-
-def _lease_ended(ledger, since):
-    """A short lease also ends on a busy machine. The app warns of that."""
-    return any(LEASE_ENDED.search(line.text) for line in ledger.of("log") if line.place > since.place)
-
-
-def _behind_the_position(case, ledger, item, earlier):
-    """rabbitmq.md, changes.md: a drain stores one position, which cannot pass an older message that is unfinished."""
-    committed, handled = ledger.by_item("committed"), ledger.by_item("handled", MAIN)
-    if earlier.group != MAIN or item not in committed:
-        return False
-    older = [one for one, sent in ledger.by_item("publishing").items() if sent[0].place < committed[item][0].place]
-    if case.relayed:  # a relay keeps the order only within a key, so these can be older in the stream
-        older += [one for one, at in committed.items() if one.key != item.key and at[0].place < earlier.place]
-    firsts = [handled[one][0] for one in older if one in handled]
-    return any(
-        first.place > stop.place or first.replica != stop.replica
-        for stop in ledger.of("drained") + ledger.of("paused")
-        if stop.replica == earlier.replica and stop.place > earlier.place
-        for first in firsts
-    )
-
-
-def cause_of_repeat(case, ledger, item, earlier):
-    """Return the documented reason why `item` may run again after the entry `earlier`, or None."""
-    if _rolled_back(ledger, item, earlier):
-        return "its shared transaction was rolled back"
-    if case.transaction != "none" and earlier.group == MAIN:  # jobs.md: the other messages of the batch come again
-        records = ledger.by_item("record")
-        if any(records[one][-1].text == "cancelled" for one in earlier.items if one != item and one in records):
-            return "a job of its transactional batch was cancelled"
-    crash = ledger.of("killed") + ledger.of("recovered")
-    # README.md, guarantee 2. A relay and a handler that publishes are subscribers too.
-    if any(one.replica == earlier.replica for one in ledger.of("killed")):
-        return "its process was killed"
-    before = crash and ledger.by_item("publishing").get(item, crash)[0].place < crash[0].place
-    if case.event == "outage" and (before or not crash or _lease_ended(ledger, crash[0])):
-        return "its lease ended"
-    if case.inbox == "none":
-        if before and (case.relayed or case.publisher == "handler"):
-            return "its sender was killed"
-        if is_resent(case):
-            return "tracked and sent again"
-        if case.source in ("stream", "wal") and _behind_the_position(case, ledger, item, earlier):
-            return "finished behind the position"
-    if case.inbox == "done" and len(ledger.by_item("publishing").get(item, ())) > 1:  # inbox.md, "Modes"
-        replicas = [one.replica for one in ledger.by_item("handled", earlier.group)[item]]
-        if item.act == "twice" and len(set(replicas)) == len(replicas):
-            return "copies in two processes at once"
-    return None
-
-
-def repeats(case, ledger):
-    """Yield the group, the item and the cause (or None) of each repeated success."""
-    for group in groups_of(case):
-        for item, entries in ledger.by_item("handled", group).items():
-            for earlier in entries[:-1]:
-                yield group, item, cause_of_repeat(case, ledger, item, earlier)
-
-
 def effects_happen_once(case, ledger):
     handled = ledger.by_item("handled", MAIN)
     for item, effects in ledger.by_item("effect").items():
         if len(effects) > len(handled.get(item, ())) or (len(effects) > 1 and _exactly_once(case)):
             yield f"{item} had its effect {len(effects)} times"
-    for group, item, cause in repeats(case, ledger):
+    for group, item, cause in repeats(case, ledger, groups_of(case)):
         if cause is None:
             yield f"{group} handled {item} again without a cause"
 
@@ -219,30 +173,54 @@ def a_failing_key_delays_no_other(case, ledger):
 
 
 def limits_hold(case, ledger):
-    calls = ledger.of("begin", MAIN)
-    if case.limit == "rate":
-        # A permit is taken between the publish and the handler's first line. So load cannot move it into a window.
-        published = {item: entries[0].time for item, entries in ledger.by_item("publishing").items()}
-        spans = [(min(published.get(item, 0.0) for item in call.items), call.time) for call in calls]
-        for start in {earliest for earliest, _ in spans}:
-            for count, began in enumerate(sorted(began for earliest, began in spans if earliest >= start)):
-                if began - start < count // RATE * PER - 0.01:
-                    yield f"{count + 1} handlers began within {began - start:.2f} s"
-                    return
-    elif case.limit != "none":
-        ends = {entry.call: entry.place for entry in ledger.of("end")}
-        if case.children != "none":  # a cancellation kills the child, which then notes no end
-            calls = [call for call in calls if call.items[0].act != "cancel"]
-        kills = {entry.replica: entry.place for entry in ledger.of("killed")}
-        for call in calls:
-            running = [
-                one.items
-                for one in calls
-                if one.place <= call.place < ends.get(one.call, kills.get(one.replica, float("inf")))
-                and (case.limit == "running" or one.items[0].key == call.items[0].key)
-            ]
-            if len(running) > (RUNNING if case.limit == "running" else 1):
-                yield f"{running} ran at the same time"
+    sides = defaultdict(list)  # moving.md: each side has the whole limit
+    for call in ledger.of("begin", MAIN):
+        sides[case.change == "move" and call.replica.startswith(NEW)].append(call)
+    for calls in sides.values():
+        if case.limit == "rate":
+            yield from _beyond_the_rate(ledger, calls)
+        elif case.limit != "none":
+            for call, running in _beside_each(case, ledger, calls):
+                within = [one.items for one in running if one is call or not _either_outlasted(case, ledger, one, call)]
+                if len(within) > (RUNNING if case.limit == "running" else 1):
+                    yield f"{within} ran at the same time"
+
+
+def _beyond_the_rate(ledger, calls):
+    # A permit is taken between the publish and the handler's first line. So load cannot move it into a window.
+    published = {item: entries[0].time for item, entries in ledger.by_item("publishing").items()}
+    spans = [(min(published.get(item, 0.0) for item in call.items), call.time) for call in calls]
+    for start in {earliest for earliest, _ in spans}:
+        for count, began in enumerate(sorted(began for earliest, began in spans if earliest >= start)):
+            if began - start < count // RATE * PER - 0.01:
+                yield f"{count + 1} handlers began within {began - start:.2f} s"
+                return
+
+
+def _beside_each(case, ledger, calls):
+    """Yield each call, and the calls of its limit that ran when it began."""
+    ends = ends_of_calls(ledger)
+    for call in calls:
+        running = [one for one in calls if one is call or one.place < call.place < ends[one.call]]
+        yield call, [one for one in running if case.limit == "running" or one.items[0].key == call.items[0].key]
+
+
+def _either_outlasted(case, ledger, one, call):
+    return outlasted(case, ledger, one, call) or outlasted(case, ledger, call, one)
+
+
+def can_saturate(case):
+    """Return whether `RUNNING` handlers of different keys can run at once. SQLite has one writer, and kafka.md says
+    that the transactions of a partition run one after another."""
+    return case.limit in ("running", "key") and case.workers == "8" and not (case.in_sqlite or case.in_kafka)
+
+
+def limits_are_used_in_full(case, ledger):
+    ends = ends_of_calls(ledger)
+    for end in ledger.of("saturated"):
+        running = [call for call in ledger.of("begin", MAIN) if call.place < end.place < ends[call.call]]
+        if len(running) < RUNNING:
+            yield f"{len(running)} handlers ran, although {end.items} were due"
 
 
 def needs_its_store(case):
@@ -258,7 +236,7 @@ def health_tells_the_truth(case, ledger):
         yield f"health or metrics failed: {text}"
     for away, back in zip(ledger.of("away"), ledger.of("back"), strict=False):
         during = [one.count for one in answers if away.place < one.place < back.place and one.group == MAIN]
-        if needs_its_store(case) and 503 not in during:
+        if away.text == "outage" and needs_its_store(case) and 503 not in during:
             yield "health stayed green while the store was away"
     last = {one.replica: one for one in answers}
     gone = {one.replica for one in ledger.of("killed") + ledger.of("drained")}
@@ -286,10 +264,13 @@ def nothing_piles_up(case, ledger):
     if rows := surplus(case, ledger, {entry.text: entry.count for entry in ledger.of("rows")}):
         yield f"tables keep rows: {rows}"
     lines = [entry.text for entry in ledger.of("log")]
-    failures = sum(len(entry.items) for entry in ledger.of("failed"))
-    allowed = LOG_LINES + failures
-    if case.event == "outage" and lines:  # on a busy machine, its short leases end again and again
-        allowed += LOG_LINES + ledger.of("log")[-1].time - ledger.of("log")[0].time
+    failures = sum(len(entry.items) for entry in ledger.of("failed") + ledger.of("ill"))
+    allowed = LOG_LINES + failures + LINES_OF_A_REPLICA * len(ledger.of("starting")[4:])
+    allowed += LOG_LINES * len(ledger.of("away"))
+    if (
+        case.has("outage", "blip", "timeout") or case.pace == "slow"
+    ) and lines:  # on a busy machine, its short leases end again and again
+        allowed += ledger.of("log")[-1].time - ledger.of("log")[0].time
     if len(lines) > allowed:
         yield f"{len(lines)} log lines, mostly {Counter(line[:90] for line in lines).most_common(2)}"
 
@@ -323,13 +304,17 @@ def records_end_right(case, ledger):
             allowed = {"done"}
         else:  # another unique message has stood in for it
             allowed = {"dead"} if item in dead else {"cancelled"}
-        if (case.publisher, case.neighbours) == ("replace", "group") and item.act != "stale" and item in committed:
+        if case.publisher == "replace" and LATE in groups_of(case) and item.act != "stale" and item in committed:
             allowed.add("cancelled")  # jobs.md, "Limits": it was replaced for the group that lags
+        if case.publisher in ("unique", "replace") and item not in handled and item in ledger.by_item("begin", LATE):
+            allowed.add("waiting")  # jobs.md, "Limits": only the other group got it
         if case.publisher == "replace" and item in handled:
             if (case.relayed or case.using != "none") and _is_replaced_early(ledger, item):
                 allowed.add("cancelled")  # jobs.md, "Limits": it began before the commit, or the relay had just sent it
             if case.crashes and has_effects(case, MAIN) and item not in ledger.by_item("effect"):
                 allowed.add("cancelled")  # the crash undid its transaction, so it waited again
+        if has_effects(case, MAIN) and item in ledger.by_item("effect"):
+            allowed.discard("cancelled")  # its transaction has committed
         if entries[-1].text not in allowed:
             yield f"the record of {item} says {entries[-1].text!r}, and not {allowed}"
 
@@ -339,8 +324,11 @@ def sets_end_once(case, ledger):
     for one in ledger.of("set"):
         messages = [entry for entry in ledger.of("merged") if entry.text == one.text]
         # README.md, guarantee 2: the handler of the message is a subscriber too.
-        killed = {entry.replica for entry in ledger.of("killed")}
-        certain = [entry for entry in messages[:-1] if entry.replica not in killed and case.event != "outage"]
+        certain = [
+            earlier
+            for earlier, later in pairwise(messages)
+            if not any(moment.may_repeat(earlier, earlier, later) for moment in moments(case, ledger))
+        ]
         if bool(messages) != (one.items[0] in committed) or certain:
             yield f"the message of the set {one.items} came {len(messages)} times"
         for message in messages:
@@ -380,6 +368,8 @@ RULES = (
     records_end_right,
     sets_end_once,
     providers_and_children_end,
+    handlers_of_a_key_never_overlap,
+    limits_are_used_in_full,
 )
 
 

@@ -218,7 +218,7 @@ class Publisher:
     async def _as_foreigner(self, sql, item):
         """Publish without streamfw, and without a message id."""
         service, body = self._service, msgspec.json.encode(item)
-        source, url = service.case.source, service.site.urls["default"]
+        source, url = service.case.source, service.site.foreign
         if source == "wal":
             await sql.execute(_UPSERT, *msgspec.structs.astuple(item))
         elif service.case.queue == "own":

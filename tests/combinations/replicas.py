@@ -1,4 +1,4 @@
-"""Running apps. A replica is a task of this process, unless it is going to be killed."""
+"""Running apps. A replica is a task of this process, unless it needs a process of its own."""
 
 import asyncio
 import multiprocessing
@@ -9,8 +9,8 @@ from http.client import HTTPConnection
 
 from tests.services.postgres import free_port
 
-from .ledger import CURRENT, MAIN, Ledger, LogToLedger
-from .service import VICTIM, Service
+from .ledger import CURRENT, REPLICA, Ledger, LogToLedger
+from .service import Service
 
 
 def note_crash(ledger, error):
@@ -27,6 +27,7 @@ class Replica:
         self._task = asyncio.create_task(self._run())
 
     async def _run(self):
+        REPLICA.set(self.name)
         try:
             async with self.service.app.running():
                 self.started = True
@@ -52,16 +53,15 @@ class Replica:
         await asyncio.wait([self._task], timeout=30)
 
 
-class Victim:
-    """An app in a process, by `App.run`, with health and metrics over HTTP. `stop` is SIGKILL."""
+class Process:
+    """An app in a process, by `App.run`, with health and metrics over HTTP. It takes the arguments of a `Service`."""
 
-    name, role = VICTIM, MAIN
-
-    def __init__(self, case, site):
+    def __init__(self, case, site, role, name, **options):
+        self.name, self.role = name, role
         context = multiprocessing.get_context("forkserver")
         context.set_forkserver_preload([__name__, "uvicorn", "starlette.applications", "prometheus_client", "uvloop"])
         self._port, self.started = free_port(), False
-        self._process = context.Process(target=_run, args=(case, site, self._port), daemon=True)
+        self._process = context.Process(target=_run, args=(case, site, role, name, options, self._port), daemon=True)
         self._process.start()
 
     def ask(self):
@@ -82,22 +82,26 @@ class Victim:
         return 200, ""
 
     def stop(self):
+        self._process.terminate()
+
+    def kill(self):
         self._process.kill()
 
     def ended(self):
         return not self._process.is_alive()
 
     async def close(self):
-        self.stop()
+        self.kill()
         await asyncio.to_thread(self._process.join)
 
 
-def _run(case, site, port):
+def _run(case, site, role, name, options, port):
     os.environ["STREAMFW_HTTP"] = f"127.0.0.1:{port}"
     ledger = Ledger(site.ledger)
     CURRENT.set(ledger)
+    REPLICA.set(name)
     LogToLedger().install()
     try:
-        Service(case, site, ledger, MAIN, VICTIM).app.run()
+        Service(case, site, ledger, role, name, **options).app.run()
     except BaseException as error:
         note_crash(ledger, error)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import asyncpg
 
-from . import oracle
+from . import excuses, oracle
 from .cases import random_cases
 from .ledger import CURRENT, Ledger, LogToLedger
 from .site import site_of
@@ -43,7 +43,7 @@ def run(cases, servers, directory, *, processes=1, at_once=AT_ONCE, patience=PAT
             lost = {item for group in oracle.groups_of(case) for item in oracle.missing(case, ledger, group)}
             counts.update(published=committed, handled=committed - len(lost), lost=len(lost))
             counts.update(kills=len(ledger.of("killed")))
-            causes.update(cause for _, _, cause in oracle.repeats(case, ledger))
+            causes.update(cause for _, _, cause in excuses.repeats(case, ledger, oracle.groups_of(case)))
     more = {"faults": {"cases": len(cases)}, "duplicates": causes.total(), "duplicates_by_cause": dict(causes)}
     return list(filter(None, reports)), {**counts, **more}
 
@@ -79,8 +79,8 @@ async def _work(jobs, servers, at_once, patience):
                 CURRENT.set(ledger)
                 ledger.note("case", text=str(case))
                 try:
-                    async with site_of(case, servers, admin, path) as (site, proxy):
-                        await Scenario(case, site, proxy, ledger, patience).run()
+                    async with site_of(case, servers, admin, path) as (site, proxies):
+                        await Scenario(case, site, proxies, ledger, patience).run()
                 except Exception as error:
                     note_crash(ledger, error)
                 if report := _report(case, path, ledger):

@@ -1,8 +1,9 @@
-"""The steps of a case: traffic, the commits, the event while handlers are at work, more traffic, and the end."""
+"""The steps of a case: traffic, the commits, the history while handlers are at work, more traffic, and the end."""
 
 import asyncio
 import inspect
 import itertools
+import math
 import time
 from collections import Counter
 from contextlib import AsyncExitStack
@@ -10,13 +11,16 @@ from contextlib import AsyncExitStack
 import msgspec
 import psutil
 
+from streamfw.brokerkit.leases.term import term_of
 from tests.dashboard.kit import visiting
 
-from . import oracle
-from .ledger import BAD, LATE, MAIN, OTHER, Item
+from . import excuses, oracle
+from .history import History
+from .ledger import BAD, LATE, MAIN, OLD, OTHER, SHORT, Item
+from .oracle import RUNNING
 from .publishers import Publisher
-from .replicas import Replica, Victim
-from .service import OPEN, SHORT, WEB, Service
+from .replicas import Process, Replica
+from .service import OPEN, WEB, Service
 from .site import in_file, rows_in
 
 KEYS = ("a", "b", "c")
@@ -31,15 +35,16 @@ class _Abandoned(Exception):
 class Scenario:
     """`patience`: seconds without progress until a wait fails. It is counted in sleeps, so load stretches it."""
 
-    def __init__(self, case, site, proxy, ledger, patience):
-        self.case, self.site, self.proxy, self.ledger, self._patience = case, site, proxy, ledger, patience
-        self._stack, self._numbers = AsyncExitStack(), itertools.count(1)
-        self._operator = None
+    def __init__(self, case, site, proxies, ledger, patience):
+        self.case, self.site, self.ledger, self._patience = case, site, ledger, patience
+        self._history = History(self, proxies)
+        self.stack, self._numbers = AsyncExitStack(), itertools.count(1)
+        self._operator = self._web = self.late = None
         self._replicas, self._sql, self._asked, self._effects = [], {}, 0.0, set()
 
     async def run(self):
         # The timeout ends a call that never returns. Each look at the health renews it.
-        async with asyncio.timeout(10 * self._patience) as self._timeout, self._stack:
+        async with asyncio.timeout(10 * self._patience) as self._timeout, self.stack:
             try:
                 await self._begin()
                 await self._traffic()
@@ -47,17 +52,17 @@ class Scenario:
             except _Abandoned:
                 await self._read_effects()
             finally:
-                self.ledger.note("released")
+                self.release()
 
     # -- waiting
 
-    async def _reaches(self, condition, tick=_TICK, patience=1):
+    async def reaches(self, condition, tick=_TICK, patience=1):
         idle, progress = 0.0, None
         while idle < patience * self._patience:
             if self.ledger.of("crashed"):
                 raise _Abandoned
             if time.monotonic() - self._asked > 1:
-                await self._health()
+                await self.health()
             result = condition()
             if await result if inspect.isawaitable(result) else result:
                 return True
@@ -66,14 +71,14 @@ class Scenario:
             idle = idle + tick if progress == before else 0.0
         return False
 
-    async def _until(self, what, condition, tick=_TICK, patience=1):
-        if not await self._reaches(condition, tick, patience):
+    async def until(self, what, condition, tick=_TICK, patience=1):
+        if not await self.reaches(condition, tick, patience):
             self.ledger.note("stuck", text=f"waiting for {what}")
             raise _Abandoned
 
     # -- observing
 
-    async def _health(self):
+    async def health(self):
         """Ask all replicas, and return the roles of those that are not ready."""
         red = set()
         for replica in self._replicas:
@@ -94,19 +99,19 @@ class Scenario:
             if (page := await self._operator.get(path)).status_code != 200:
                 self.ledger.note("crashed", text=f"the dashboard's page {path} has the status {page.status_code}")
 
-    async def _green(self):
-        return not await self._health()
+    async def green(self):
+        return not await self.health()
 
-    async def _red(self):
-        return MAIN in await self._health()
+    async def red(self):
+        return MAIN in await self.health()
 
-    def _missing(self, group=MAIN, kind="handled"):
+    def missing(self, group=MAIN, kind="handled"):
         return oracle.missing(self.case, self.ledger, group, kind)
 
     async def _only_failures_wait(self):
         if self._awaits_dead_letters():
-            await self._read_dead_letters()
-        return {item.key for item in self._missing()} <= oracle.held_by_failures(self.case, self.ledger)
+            await self.read_dead_letters()
+        return {item.key for item in self.missing()} <= oracle.held_by_failures(self.case, self.ledger)
 
     async def _read_effects(self):
         if self.case.in_sql:
@@ -123,18 +128,24 @@ class Scenario:
                     self._effects.add(place)
                     self.ledger.note("effect", msgspec.json.decode(item, type=Item))
 
-    async def _read_dead_letters(self):
-        letters = await self.web.app.connection().dead_letters(f"{self.web.name}.dead")
+    async def read_dead_letters(self):
+        broker = "db" if self.case.change == "move" else "default"  # there they were made, before the move
+        letters = await self.web.app.connection(broker).dead_letters(f"{self.web.name}.dead")
         known = Counter(entry.items[0] for entry in self.ledger.of("dead"))
         for letter in await letters.list():
             body = msgspec.json.decode(letter.body)
             item = msgspec.convert(body.get("after", body), Item, strict=False)
             known[item] -= 1
-            if known[item] < 0 and (item not in self.ledger.by_item("dead") or oracle.is_resent(self.case)):
+            if known[item] < 0 and (item not in self.ledger.by_item("dead") or excuses.is_resent(self.case)):
                 self.ledger.note("dead", item)
 
+    async def purge_dead_letters(self):
+        await self.read_dead_letters()
+        letters = await self.web.app.connection().dead_letters(f"{self.web.name}.dead")
+        await letters.purge()
+
     def _awaits_dead_letters(self):
-        return self.ledger.of("give up") or any(item.act == "stale" for item in self._missing())
+        return self.ledger.of("give up") or any(item.act == "stale" for item in self.missing())
 
     async def _records_are_right(self):
         known = {item: entries[-1].text for item, entries in self.ledger.by_item("record").items()}
@@ -147,15 +158,15 @@ class Scenario:
 
     async def _done(self):
         if self._awaits_dead_letters():
-            await self._read_dead_letters()
-        if self._missing():
+            await self.read_dead_letters()
+        if self.missing():
             return False
         await self._read_effects()
-        return not (oracle.has_effects(self.case, MAIN) and self._missing(kind="effect"))
+        return not (oracle.has_effects(self.case, MAIN) and self.missing(kind="effect"))
 
     async def _emptied(self):
         if self.ledger.of("give up") or self.case.expiry == "dead":
-            await self._read_dead_letters()
+            await self.read_dead_letters()
         rows = oracle.surplus(self.case, self.ledger, await rows_in(self._sql.values()))
         return not rows.keys() & {"message", "tracked", "own job"}
 
@@ -165,53 +176,83 @@ class Scenario:
 
     # -- replicas
 
-    async def _start(self, role, name=None):
-        return await self._adopt(Replica(Service(self.case, self.site, self.ledger, role, name)))
-
-    async def _adopt(self, replica):
-        self._stack.push_async_callback(replica.close)
+    async def start(self, role, name, apart=False, **options):
+        """Start an app, with the options of a `Service`. `apart`: in a process of its own."""
+        self.ledger.note("starting", group=role, replica=name)
+        if apart:
+            replica = await asyncio.to_thread(Process, self.case, self.site, role, name, **options)
+        else:
+            replica = Replica(Service(self.case, self.site, self.ledger, role, name, **options))
+        self.stack.push_async_callback(replica.close)
         self._replicas.append(replica)
         # A new replication slot waits for the open transactions of all cases.
-        await self._until(f"the start of {replica.name}", lambda: replica.started, patience=4)
+        await self.until(f"the start of {replica.name}", lambda: replica.started, patience=4)
         return replica
 
-    async def _stop(self, replica):
+    async def stop(self, replica):
         self._replicas.remove(replica)
+        self.ledger.note("stopping", group=replica.role, replica=replica.name)
         replica.stop()
-        await self._until(f"the end of {replica.name}", replica.ended)
+        await self.until(f"the end of {replica.name}", replica.ended)
+        self.ledger.note("drained", group=replica.role, replica=replica.name)
+
+    async def kill(self, replica):
+        self._replicas.remove(replica)
+        self.ledger.note("killed", replica=replica.name)
+        replica.kill()
+        await self.until(f"the end of {replica.name}", replica.ended)
+
+    async def start_web(self, config):
+        """Start the app that only publishes, in place of the former one."""
+        if self._web:
+            await self.stop(self._web)
+        self._web = await self.start(WEB, f"{config}-{WEB}-{len(self.ledger.of('starting', WEB))}", config=config)
+        self.web = self._web.service
+        self.publisher = Publisher(self.web, self.stack)
+
+    def calls_at_work(self):
+        ends = excuses.ends_of_calls(self.ledger)
+        return [call for call in self.ledger.of("begin", MAIN) if ends[call.call] == math.inf]
+
+    def release(self):
+        """Let the handlers of all items up to now end."""
+        self.ledger.note("released", count=next(self._numbers))
+
+    async def _take_the_pulse(self):
+        """Note when this machine stalls, which may let a scaled timer expire."""
+        while True:
+            before = time.monotonic()
+            await asyncio.sleep(_TICK)
+            if (late := time.monotonic() - before - _TICK) > 2 * _TICK:
+                self.ledger.note("stalled", count=round(late * 1000))
 
     # -- steps
 
     async def _begin(self):
         case = self.case
+        self.stack.callback(asyncio.create_task(self._take_the_pulse()).cancel)
         for broker, database in self.site.direct.items():
             self._sql[broker] = await database.connect()
-            self._stack.push_async_callback(self._sql[broker].close)
-        if case.event == "kill":
-            self.first = await self._adopt(await asyncio.to_thread(Victim, case, self.site))
-        else:
-            self.first = await self._start(MAIN, "first")
-        if case.event == "leave":
-            await self._start(MAIN, "second")
-        if case.neighbours == "group":
-            self.late = (await self._start(LATE)).service
+            self.stack.push_async_callback(self._sql[broker].close)
+        await self._history.begin()
+        if case.neighbours == "group" and case.change != "move":
+            self.late = (await self.start(LATE, LATE)).service
             await self.late.app.pause(self.late.handler)
-        elif case.neighbours == "app":
-            self.other = Publisher((await self._start(OTHER)).service, self._stack)
-        self.web = (await self._start(WEB)).service
-        self.publisher = Publisher(self.web, self._stack)
+        elif case.has_other_app:
+            self.other = Publisher((await self.start(OTHER, OTHER)).service, self.stack)
+        await self.start_web(OLD)
         if case.layers == "tracing":
             watched = Service(case, self.site, self.ledger, MAIN, "dashboard").app
-            self._operator = await self._stack.enter_async_context(visiting(watched, interval=2.0))
+            self._operator = await self.stack.enter_async_context(visiting(watched, interval=2.0))
         await self._look()
 
     def _items(self, keys=KEYS, act=""):
         return [Item(key, next(self._numbers), act=act) for key in keys]
 
-    async def _wave(self, keys=KEYS, act=""):
+    async def wave(self, keys=KEYS, act=""):
         items = self._items(keys, act)
         await self.publisher.publish(*items)
-        if self.case.neighbours == "app":
+        if self.case.has_other_app:
             await self.other.publish(*(Item(item.key, item.number, OTHER) for item in items))
         return items
 
@@ -219,29 +260,31 @@ class Scenario:
         case, began = self.case, time.monotonic()
         copies = case.inbox != "none" and case.publisher in ("plain", "delayed", "handler")
         copies = copies and case.jobs != "sets"  # a member of another set has another id, and is no copy
-        first = await self._wave(["a"], "twice")
+        first = await self.wave(["a"], "twice")
         if copies:
             await self.publisher.publish(first[0])
-        first += await self._wave(["b", "c"])
-        await self._until("the first messages", self._done)
+        first += await self.wave(["b", "c"])
+        await self.until("the first messages", self._done)
         if case.event == "failing":
-            await self._wave([BAD])
-            await self._until("the first failure", lambda: self.ledger.of("failed"))
-            await self._wave([BAD])
+            await self.wave([BAD])
+            await self.until("the first failure", lambda: self.ledger.of("failed"))
+            await self.wave([BAD])
         if case.expiry != "none" and case.publisher not in ("foreign", "sqs"):
             await self.publisher.publish(*self._items(["stale"], "stale"))
             if case.publisher not in ("unique", "replace"):  # these would stand in for each other
-                await self._wave(["stale"])
-            await self._until("the key of an expired message", self._only_failures_wait)
+                await self.wave(["stale"])
+            await self.until("the key of an expired message", self._only_failures_wait)
         if case.jobs == "cancel":
             await self._cancel()
         await self._commits()
-        await self._event()
+        await self._history.run()
+        if oracle.can_saturate(case):
+            await self._saturate()
         if copies:
             if case.neighbours == "app":
                 await asyncio.sleep(began + _PRUNED - time.monotonic())
             await self.publisher.publish(first[1])
-        await self._wave()
+        await self.wave()
 
     async def _cancel(self):
         ledger, (item,) = self.ledger, self._items(["cancelled"], "cancel")
@@ -252,22 +295,22 @@ class Scenario:
             return killed or any(end.call == call.call for end in ledger.of("end"))
 
         await self.publisher.publish(item)
-        await self._until("the job that will be cancelled", lambda: item in ledger.by_item("begin", MAIN))
+        await self.until("the job that will be cancelled", lambda: item in ledger.by_item("begin", MAIN))
         id = ledger.by_item("id")[item][0].text
-        await self._until("its cancellation", lambda: self.web.jobs.cancel(id))
+        await self.until("its cancellation", lambda: self.web.jobs.cancel(id))
         ledger.note("cancelled", item)
-        await self._until("the end of the cancelled handler", interrupted)
-        await self._wave(["cancelled"])
+        await self.until("the end of the cancelled handler", interrupted)
+        await self.wave(["cancelled"])
 
     async def _commits(self):
         commits, publisher = self.case.commits, self.publisher
-        beside = Publisher(self.web, self._stack, direct=True)
+        beside = Publisher(self.web, self.stack, direct=True)
 
         async def other_traffic():
-            await self._wave(["c"])
+            await self.wave(["c"])
             for _ in range(3):
                 await beside.publish(*self._items(["beside"]))
-                await self._until("the traffic beside an open transaction", self._only_failures_wait)
+                await self.until("the traffic beside an open transaction", self._only_failures_wait)
                 await asyncio.sleep(OPEN / 3)
 
         if commits == "slow":
@@ -275,75 +318,59 @@ class Scenario:
         elif commits != "quick":
             if publisher.has_transactions:
                 await publisher.publish(*self._items(), end=commits)
-            await self._wave(["a", "b"], commits)
-        await self._wave()
+            await self.wave(["a", "b"], commits)
+        await self.wave()
         if commits == "slow":
             await beside.publish(*self._items(["beside"]))
 
-    async def _event(self):
-        event, ledger = self.case.event, self.ledger
-        if event in ("none", "failing"):
-            return
-        (held,) = await self._wave(["held"], "hold")
-        await self._wave()
-        await self._until("a handler at work", lambda: held in ledger.by_item("begin", MAIN))
-        await self._wave(["held"])
-        await self._health()
-        if event == "kill":
-            await self._stop(self.first)
-            ledger.note("killed", replica=self.first.name)
-        elif event == "outage":
-            await self.proxy.refuse()
-            self.proxy.cut()
-            ledger.note("away")
-        ledger.note("released")  # the handler sees it when the next step has begun
-        if event in ("leave", "restart"):
-            await self._stop(self.first)
-            ledger.note("drained", replica=self.first.name)
-        if event in ("join", "restart", "kill"):
-            await self._start(MAIN, "second")
-        elif event == "pause":
-            service = self.first.service
-            await service.app.pause(service.handler)
-            ledger.note("paused", replica=self.first.name)
-            await self._wave()
-            await service.app.resume(service.handler)
-        elif event == "outage":
-            await asyncio.sleep(SHORT + 0.5)
-            if oracle.needs_its_store(self.case):
-                await self._reaches(self._red, 0.5)
-            ledger.note("back")
-            await self.proxy.listen()
-            await self._until("green health after the outage", self._green, 0.5)
-            ledger.note("recovered")
+    async def _saturate(self):
+        """Hold handlers of new keys until as many run as the limit allows. The history may have leaked permits."""
+        ledger, held = self.ledger, []
+
+        def running():
+            return len([call for call in self.calls_at_work() if set(call.items) & set(held)])
+
+        async def full_or_time_for_another():
+            if running() < RUNNING and len(held) < 12 and (running() == len(held) or next(ticks) % 5 == 4):
+                held.extend(await self.wave([f"full{len(held)}"], "fill"))
+            return running() >= RUNNING
+
+        ticks = itertools.count()
+        await self.reaches(full_or_time_for_another)
+        ledger.note("saturated", *held)
+        self.release()
+
+    async def give_up(self):
+        """Make the failing key fail for good, and wait for all messages."""
+        if self.case.event == "failing" and not self.ledger.of("give up"):
+            await self.reaches(self._only_failures_wait)
+            self.ledger.note("give up", *self.missing())
+        await self.until("all messages", self._done, 0.5 if self.case.event == "failing" else _TICK)
 
     async def _finish(self):
         case, ledger = self.case, self.ledger
-        if case.event == "failing":
-            await self._reaches(self._only_failures_wait)
-            ledger.note("give up", *self._missing())
-        await self._until("all messages", self._done, 0.5 if case.event == "failing" else _TICK)
-        if case.neighbours == "group":
+        await self.give_up()
+        if self.late:
             await self.late.app.resume(self.late.handler)
-        await self._until("the neighbours", lambda: not any(map(self._missing, oracle.groups_of(case))))
+        await self.until("the neighbours", lambda: not any(map(self.missing, oracle.groups_of(case))))
         if case.jobs != "none":
-            await self._reaches(self._records_are_right, 0.3)
-            await self._reaches(lambda: not any(oracle.sets_end_once(case, ledger)))
-        await self._reaches(self._emptied, 0.3)
+            await self.reaches(self._records_are_right, 0.3)
+            await self.reaches(lambda: not any(oracle.sets_end_once(case, ledger)))
+        await self.reaches(self._emptied, 0.3)
         for killed in ledger.of("killed"):  # its rows stay for its lease
-            await asyncio.sleep(killed.time + SHORT - time.monotonic())
-            await self._reaches(self._no_expired_members, 0.3)
-        await self._reaches(self._green, 0.5)
+            await asyncio.sleep(killed.time + term_of(SHORT) - time.monotonic())
+            await self.reaches(self._no_expired_members, 0.3)
+        await self.reaches(self.green, 0.5)
         await self._look()
         ledger.note("finished")
         if ledger.of("give up"):  # a unique message for which another has stood in may still be failing
             for replica in [one for one in self._replicas if one.role == MAIN]:
-                await self._stop(replica)
-            await self._read_dead_letters()
+                await self.stop(replica)
+            await self.read_dead_letters()
         replicas, self._replicas = self._replicas, []
         for replica in replicas:
             replica.stop()
-        await self._until("the last drain", lambda: all(replica.ended() for replica in replicas))
+        await self.until("the last drain", lambda: all(replica.ended() for replica in replicas))
         await self._read_effects()
         for table, count in (await rows_in(self._sql.values())).items():
             ledger.note("rows", text=table, count=count)

@@ -1,6 +1,7 @@
 """The apps of a case, written as a user would write them."""
 
 import asyncio
+import itertools
 import secrets
 import time
 from contextlib import contextmanager
@@ -26,6 +27,7 @@ from streamfw import (
     SharedCommit,
     UnitConnection,
 )
+from streamfw.brokerkit.leases.term import term_of
 from streamfw.inbox import Inbox
 from streamfw.jobs import Finished, Jobs
 from streamfw.message import DUE
@@ -40,13 +42,13 @@ from streamfw_redis import RedisBroker
 from streamfw_sqlite import SqliteBroker
 
 from .child import in_child
-from .ledger import BAD, LATE, MAIN, OTHER, Failure, Hopeless, Item
+from .conduct import fail_if_ill, holds
+from .ledger import BAD, DRAIN, LATE, LONG, MAIN, NEW, OLD, OTHER, PEER, REBALANCE, SHORT, Failure, Hopeless, Item
 from .oracle import JOBS_PER_PROCESS, PER, RATE, RUNNING
 from .orms import handler_with_orm
 
-SHORT, LONG = 3.0, 600.0  # leases that the scenario lets end, and those that no load may end
 OPEN = 0.5  # seconds that a slow transaction stays open
-WEB, VICTIM = "web", "victim"  # the app that only publishes, and the replica that is killed
+WEB = "web"  # the app that only publishes
 _HANDLED = ContextVar("handled")
 _TRACES = TracerProvider(shutdown_on_exit=False)
 
@@ -57,50 +59,62 @@ async def layer(message, call_next):
 
 
 class Service:
-    """One app. Its `role` is a group of the ledger, or `WEB`."""
+    """One app. Its `role` is a group of the ledger, or `WEB`. `doomed`: it may be killed."""
 
-    def __init__(self, case, site, ledger, role, replica=None):
+    def __init__(self, case, site, ledger, role, replica=None, config=OLD, doomed=False):
         self.case, self.site, self.ledger, self.role, self.replica = case, site, ledger, role, replica or role
         self.name = "item" if case.source == "wal" else site.name
+        if role == OTHER and case.neighbours == "login":
+            self.name = f"{site.name}_other"
+        self.config, self.group = config, f"{role}{site.name}"
         self.requests, self.effects = f"{site.name}_requests", f"{site.name}_effects"
         self.store = "db" if "db" in site.urls or role == OTHER else "default"
         self._has_store = case.store == "db" and role != OTHER
         self._db = {} if self._has_store else {"store": "db"}  # for components, which need no name with a store
-        self._lease = SHORT if case.event == "outage" or replica == VICTIM else LONG
+        self._short = doomed or case.pace == "slow" or case.has("blip")
+        self._lease = SHORT if self._short or case.has("outage") else LONG
+        # inbox.md: an app that sets group= keeps its marks under its former name
+        self._scope = "default" if (case.change, config, role) == ("name", NEW, MAIN) else None
         layers = [layer] if case.layers == "middleware" else []
         tracked = []
         if case.outbox == "tracked" and role != LATE:
             tracked = [Tracked(**self._db, names=[self.name], again=SHORT if case.crashes else LONG)]
         inbox = [self._inbox()] if case.inbox != "none" and role != WEB else []
+        if self._scope and not inbox and self._has_store and case.transaction == "store":
+            layers_of_the_app = [Inbox(scope=self._scope)]  # in place of the one that the store adds
+        else:
+            layers_of_the_app = inbox if case.inbox_on == "app" else []
         self.merges, self._router, self.jobs = f"{site.name}_merges", Router(), None
         if case.jobs != "none" and role in (MAIN, WEB):
             self.jobs = Jobs(self.name, **(self._db if case.records_apart else {}))
         self.app = App(
             self._router,
-            name=f"{role}{site.name}",
+            name=None if (case.change, config) == ("name", OLD) and role in (MAIN, WEB) else self.group,
+            config=site.aliases(case, config) if role != OTHER else None,
+            lifespan=self._obeying if role == MAIN else None,
             brokers=self._brokers(),
-            middleware=layers + (inbox if case.inbox_on == "app" else []),
+            middleware=layers + layers_of_the_app,
             publish_middleware=layers + tracked,
             outbox=self._outbox(),
             store="db" if self._has_store else None,
             tracer=OtelTracer(_TRACES) if case.layers == "tracing" else None,
             watchdog=None,  # the event loop is shared with other cases
-            drain_timeout=120,
+            drain_timeout=DRAIN if (case.pace, role) == ("slow", MAIN) else 120,
             components=[self.jobs] if self.jobs else [],
         )
-        self.app.ledger_and_replica = site.ledger, self.replica
+        self.app.identity = case._asdict(), site.ledger, self.replica
         if role != WEB:
             self._subscribe(inbox if case.inbox_on == "subscriber" else [], tracked)
         elif case.in_kafka:
 
-            @self.app.subscriber(self.effects, dead_letter=None)
+            @self.app.subscriber(self.effects, group=self.group, dead_letter=None)
             async def effect(item: Item):
                 ledger.note("effect", item)
 
     # -- declaring
 
     def _brokers(self):
-        case, urls = self.case, self.site.urls
+        case, urls = self.case, self.site.urls_of(self.role, self.case, self.config)
         slots = self.role != WEB and "wal" in (case.source, case.outbox)
         poll = 1.0 if case.commits == "slow" else 0.5  # frequent polls would hide a claim that misses a late commit
         options = {"lease": self._lease, "poll": poll, "pool_size": 20, "command_timeout": 60, "connect_timeout": 60}
@@ -109,44 +123,52 @@ class Service:
         if case.queue == "own" and self.role == WEB:
             options["routes"] = {name: self._source(name) for name in (self.name, self.requests)}
         brokers = {
-            name: PostgresBroker(urls[name], auto_migrate=slots, direct_url=self.site.past_pooler.get(name), **options)
-            for name in self.site.direct
+            name: PostgresBroker(url, auto_migrate=slots, direct_url=self.site.past_pooler.get(name), **options)
+            for name, url in urls.items()
+            if url.startswith("postgres")
         }
         if self.role == WEB:
             brokers.pop("marks", None)
-        if self.role == OTHER:
+        if self.role == OTHER and case.neighbours == "app":
             return {"db": brokers.get("default"), **brokers, "default": f"memory://other{self.site.name}"}
-        if case.source == "kafka":
-            brokers["default"] = KafkaBroker(
-                self.site.expiring if case.sessions == "expiring" else urls["default"],
+        others = {name: self._broker(url, options) for name, url in urls.items() if not url.startswith("postgres")}
+        return {"default": f"memory://{self.site.name}", **others, **brokers}
+
+    def _broker(self, url, options):
+        """Return a broker that is not Postgres."""
+        case, lease = self.case, SHORT if self._short else LONG
+        if url.startswith("kafka"):
+            slow = (case.pace, self.role) == ("slow", MAIN)
+            return KafkaBroker(
+                url,
                 create_topics=True,
                 partitions=2,
-                session_timeout=2 * SHORT if self.replica == VICTIM else 120,
-                rebalance_drain=30,
+                session_timeout=2 * SHORT if self._short and self.role == MAIN else 120,
+                rebalance_drain=REBALANCE if slow else 30,
                 fetch_wait=0.5,
             )
-        if case.source == "sqlite":
-            lease = SHORT if self.replica == VICTIM else LONG
-            brokers["default"] = SqliteBroker(urls["default"], lease=lease, busy_timeout=120)
-        if case.source == "mysql":
-            options["lease"] = SHORT if self.replica == VICTIM else LONG
-            form = "rowlock" if case.order == "none" and case.workers == "8" and case.limit != "key" else "lease"
-            brokers["default"] = MySqlBroker(urls["default"], form=form, ssl_mode="disabled", **options)
-        if case.source == "redis":
-            lease = SHORT if self.replica == VICTIM else LONG
-            brokers["default"] = RedisBroker(urls["default"], lease=lease, poll=poll, command_timeout=60)
-        return {"default": urls.get("default", f"memory://{self.site.name}"), **brokers}
+        if url.startswith("sqlite"):
+            return SqliteBroker(url, lease=lease, busy_timeout=120)
+        if url.startswith(("mysql", "mariadb")):
+            options = {**options, "lease": lease}
+            return MySqlBroker(url, form="rowlock" if case.locks_rows else "lease", ssl_mode="disabled", **options)
+        if url.startswith("redis"):
+            return RedisBroker(url, lease=lease, poll=options["poll"], command_timeout=60)
+        return url
 
     def _inbox(self):
         case = self.case
         own = case.transaction == "own" and (case.on_postgres or case.source == "memory") and self.role != OTHER
-        if case.source in ("sqlite", "mysql") and case.transaction != "store" and case.event != "outage":
+        if case.source in ("sqlite", "mysql") and case.transaction != "store" and not case.has("outage"):
             own = self.role != OTHER
+        own = own and case.change != "move"
         store = "marks" if case.marks == "other" else "default" if own else self.store
         if self.role == OTHER:
             resent = case.outbox == "tracked" and case.crashes  # a copy must not outlive its mark
             return Inbox(store, keep=timedelta(seconds=LONG if resent else 1))
-        return Inbox(**(self._db if store == "db" else {"store": store}), mode=case.inbox, lease=self._lease)
+        return Inbox(
+            **(self._db if store == "db" else {"store": store}), mode=case.inbox, lease=self._lease, scope=self._scope
+        )
 
     def _limit(self):
         rate = Limit(RATE, per=PER, **(self._db if self.case.source in ("rabbit", "stream") else {}))
@@ -175,7 +197,7 @@ class Service:
             return Wal(name)
         if case.source == "stream":
             return Stream(name, store=PostgresOffsets(self.site.direct["db"].dsn, schema="offsets", timeout=60))
-        if case.on_postgres:
+        if case.on_postgres and case.change != "move":
             history = timedelta(days=1) if case.queue == "history" else None
             return Queue(name, form=case.source, fair=case.queue == "fair", history=history)
         return name
@@ -189,7 +211,8 @@ class Service:
         own = "default" if case.source in ("memory", "wal") or (case.queue == "shared" and case.on_postgres) else True
         in_store = True if self._has_store and case.queue != "own" else "db"
         options = {
-            "workers": int(case.workers),
+            "group": self.group,
+            "workers": RUNNING if (case.peer, self.replica) == ("narrow", PEER) else int(case.workers),
             "ordered_by": order,
             "transactional": {"none": False, "own": own, "store": in_store}[case.transaction],
             "attempts": 500,
@@ -223,7 +246,7 @@ class Service:
             if case.queue == "shared" and case.transaction == "own" and case.records_apart:
                 in_unit = False  # the merges are a plain queue, for which build() refuses this transaction
 
-            @self.app.subscriber(self.merges, transactional=in_unit, backoff=options["backoff"])
+            @self.app.subscriber(self.merges, group=self.group, transactional=in_unit, backoff=options["backoff"])
             async def merge(finished: Finished[list[Item]]):
                 done = [finished.value[int(id.rpartition(".")[2])] for id in finished.done]
                 self._note("merged", *done, text=finished.id, count=len(finished.failed))
@@ -306,12 +329,47 @@ class Service:
         call = secrets.token_hex(4)
         self._note("begin", *items, call=call)
         try:
-            yield
+            fail_if_ill(self.case, self.ledger, self.replica, items)
+            self._block_if_due(items)
+            yield call, time.monotonic()
         finally:
             self._note("end", call=call)
 
-    def _holds(self, items):
-        return self.role == MAIN and any(item.act == "hold" for item in items) and not self.ledger.of("released")
+    def _holds(self, items, began):
+        return self.role == MAIN and holds(self.case, self.ledger, items, began)
+
+    def _block_if_due(self, items):
+        """The blocking peer blocks its loop at its first message, and at its first held one."""
+        if (self.case.peer, self.replica) != ("blocking", PEER):
+            return
+        reason = "held" if any(item.act == "hold" for item in items) else "first"
+        if reason not in self._blocked_for:
+            self._blocked_for.add(reason)
+            self._loop.call_soon_threadsafe(self._block)
+
+    def _block(self):
+        session = 2 * SHORT if self.case.source == "kafka" else term_of(SHORT)
+        self._note("blocked")
+        time.sleep(session + 1 if self.case.pace == "slow" else SHORT / 3)
+        self._note("unblocked")
+
+    async def _obeying(self):
+        """The lifespan of a replica, which pauses and resumes when the ledger asks it to."""
+
+        async def obey():
+            for count in itertools.count():
+                for order, answer in (("pause", "paused"), ("resume", "resumed")):
+                    while len([one for one in self.ledger.of(order) if one.replica == self.replica]) <= count:  # noqa: ASYNC110
+                        await asyncio.sleep(0.1)
+                    await getattr(self.app, order)(self.handler)
+                    self._note(answer)
+
+        self._loop, self._blocked_for = asyncio.get_running_loop(), set()
+        task = asyncio.create_task(obey())
+        try:
+            yield
+        finally:
+            task.cancel()
 
     def _first_time(self, items, step):
         """Return True once for each item whose transaction shall end as the case's `commits` say."""
@@ -328,14 +386,14 @@ class Service:
         await sql.execute("insert into cut default values")
 
     async def _handle(self, items, sql):
-        with self._call(items):
+        with self._call(items) as (call, began):
             await asyncio.sleep(0.01)
             for item in items if self.role == MAIN else ():
                 if sql is not None:
                     await sql.execute("insert into effect (item) values ($1)", msgspec.json.encode(item).decode())
                 elif self.case.in_kafka:
                     await self.app.publish(self.effects, item, key=item.key)
-            while self._holds(items):  # noqa: ASYNC110, another process may write the ledger
+            while self._holds(items, began):  # noqa: ASYNC110, another process may write the ledger
                 await asyncio.sleep(0.05)
             if self.role == MAIN and any(item.act == "cancel" for item in items):
                 await asyncio.Event().wait()
@@ -344,14 +402,16 @@ class Service:
                     self._note("failed", *items)
                     return await self._spoil(sql)
                 await asyncio.sleep(OPEN)
-            self._finish(items)
+            self._finish(items, call)
 
     def _handle_blocking(self, item, execute):
-        with self._call([item]):
+        with self._call([item]) as (call, began):
             time.sleep(0.01)
             if execute and self.role == MAIN:
                 execute("insert into effect (item) values ($1)", msgspec.json.encode(item).decode())
-            while self._holds([item]):
+            while self._holds([item], began):
+                if any(one.replica == self.replica for one in self.ledger.of("drained")):
+                    raise Failure("a thread ends with its process")
                 time.sleep(0.05)
             if self.role == MAIN and item.act == "cancel":  # a thread cannot be stopped, but must not be retried
                 while not self.ledger.of("cancelled") and not self.ledger.of("released"):
@@ -364,7 +424,7 @@ class Service:
                         raise Failure("rolled back")
                     return execute("insert into cut default values")
                 time.sleep(OPEN)
-            self._finish([item])
+            self._finish([item], call)
 
     async def _noting_rollbacks(self, message, call_next):
         token = _HANDLED.set(handled := [])
@@ -374,12 +434,12 @@ class Service:
         finally:
             _HANDLED.reset(token)
 
-    def _finish(self, items):
+    def _finish(self, items, call):
         bad = [item for item in items if item.key == BAD and self.role == MAIN]
         if bad and self.case.transaction != "none":
             bad = items
         if good := [item for item in items if item not in bad]:
-            self._note("handled", *good)
+            self._note("handled", *good, call=call)
             _HANDLED.get([]).extend(good)
         if bad:
             error = Hopeless("for good") if self.ledger.of("give up") else Failure("for now")

@@ -1,6 +1,7 @@
 """The shared servers, and the part of them that one case owns."""
 
 import asyncio
+import json
 import secrets
 import sqlite3
 from collections import Counter
@@ -8,6 +9,7 @@ from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, 
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from urllib.parse import urlsplit
 
 import asyncpg
 from aiokafka.admin import AIOKafkaAdminClient
@@ -17,6 +19,9 @@ from tests.kafka.kafka_kit import login_url
 from tests.services import kafka, mysql, postgres, rabbit, redis
 from tests.services.pgbouncer import pgbouncer
 from tests.services.proxy import Proxy
+
+from . import logins
+from .ledger import BACK, NEW, OTHER, TIMEOUT
 
 _SETTINGS = {
     "max_connections": "900",
@@ -47,9 +52,9 @@ create table cut (place default -1 references effect deferrable initially deferr
 """
 # Apps may only read and write streamfw's rows, and every table is published.
 _MANAGED = """
-grant usage on schema streamfw to service;
-grant select, insert, update, delete on all tables in schema streamfw to service;
-grant select on all sequences in schema streamfw to service;
+grant usage on schema streamfw to service, neighbour;
+grant select, insert, update, delete on all tables in schema streamfw to service, neighbour;
+grant select on all sequences in schema streamfw to service, neighbour;
 alter default privileges in schema streamfw grant select on tables to service;  -- `rows_in` reads new partitions
 create publication everything for all tables;
 grant create on schema public to service;
@@ -62,29 +67,44 @@ class Servers:
     postgres: postgres.Postgres
     kafka: kafka.Kafka | None
     rabbit: rabbit.Rabbit | None
+    impatient_rabbit: rabbit.Rabbit | None  # its consumer_timeout is scaled down
     redis: str | None
     mysql: mysql.MySql | None
 
 
 @contextmanager
-def servers(directory, sources=("kafka", "rabbit", "redis", "mysql")):
-    """Provide the servers for these sources. Postgres is the suite's own, because it needs many connections."""
+def servers(directory, cases=None):
+    """Provide the servers for these cases, or all. Postgres is the suite's own, because it needs many connections."""
+    sources, impatient = {"kafka", "rabbit", "redis", "mysql"}, True
+    if cases is not None:
+        sources = {kind for case in cases for kind in (case.source, case.target)}
+        impatient = any(case.source == "rabbit" and case.has("timeout") for case in cases)
     with ExitStack() as stack:
         server = stack.enter_context(postgres.own(postgres.NEWEST, directory, settings=_SETTINGS)).facts
         asyncio.run(_make_template(server))
         yield Servers(
             server,
             stack.enter_context(kafka.shared(kafka.ONE, directory)) if "kafka" in sources else None,
-            stack.enter_context(rabbit.shared(directory)) if {"rabbit", "stream"} & set(sources) else None,
+            stack.enter_context(rabbit.shared(directory)) if {"rabbit", "stream"} & sources else None,
+            stack.enter_context(_impatient_rabbit(directory)) if impatient else None,
             stack.enter_context(redis.own(directory, **redis.DURABLE)).url if "redis" in sources else None,
             stack.enter_context(mysql.shared(directory)) if "mysql" in sources else None,
         )
 
 
+@contextmanager
+def _impatient_rabbit(directory):
+    """Before 3.12, the timeout can be set only for a whole node."""
+    with rabbit.own(directory, settings={"consumer_timeout": str(round(TIMEOUT * 1000))}) as node:
+        node.facts.evaluate("application:set_env(rabbit, channel_tick_interval, 500)")
+        yield node.facts
+
+
 async def _make_template(server):
     async with asyncpg.create_pool(server.dsn, min_size=1) as sql:
         await sql.execute(f"alter role current_user password '{server.password}'")
-        await sql.execute(f"create role service login replication password '{server.password}'")
+        for role in ("service", "neighbour", "web in role service"):
+            await sql.execute(f"create role {role} login replication password '{server.password}'")
         await sql.execute("create database prepared")
     await migrate(PostgresBroker(server.named("prepared").dsn))
     async with asyncpg.create_pool(server.named("prepared").dsn, min_size=1) as sql:
@@ -93,7 +113,9 @@ async def _make_template(server):
 
 def databases_of(case):
     """Return the names of the case's brokers on Postgres. Each has a database."""
-    apart = case.transaction == "store" or case.outbox != "none"
+    if case.change == "move":
+        return ["db"] * case.on_postgres + ["target"] * (case.target == "postgres")
+    apart = case.transaction == "store" or case.outbox != "none" or case.neighbours == "login"
     stores = case.inbox != "none" or case.neighbours == "app" or case.source == "stream" or case.limit == "rate"
     stores = stores or case.queue == "shared" or case.records_apart
     needed = {"default": case.on_postgres, "db": apart or (stores and not case.on_postgres)}
@@ -102,58 +124,125 @@ def databases_of(case):
 
 @dataclass
 class Site:
-    """Addresses by broker. Apps use `urls`. `direct` leads to the same databases, and has no outage."""
+    """Addresses by broker. Apps use `urls_of`. `direct` leads to the same databases, without outages and timeouts."""
 
     name: str
     ledger: Path
     urls: dict[str, str] = field(default_factory=dict)
     past_pooler: dict[str, str] = field(default_factory=dict)
     direct: dict[str, postgres.Postgres] = field(default_factory=dict)
-    expiring: str = ""  # the URL of a Kafka listener that wants a new login every 2 s
+    neighbour: dict[str, str] = field(default_factory=dict)  # the URLs with the other app's own logins
+    foreign: str = ""  # the default broker, for other clients
+    target: str = ""  # of a move
     mysql: "mysql.MySql | None" = None
+
+    def urls_of(self, role, case, config):
+        urls = self.urls | self.neighbour if role == OTHER else dict(self.urls)
+        if (case.change, config) == ("move", NEW):
+            urls["default"] = self.target
+        elif (case.change, config) == ("url", NEW):
+            urls["default"] = _respelled(urls["default"])
+        return urls
+
+    def aliases(self, case, config):
+        """Return a configuration file with the former URL, as store.md and moving.md advise, or None."""
+        if config == BACK:
+            former = self.target
+        elif (case.change, config) == ("url", NEW) and case.relayed:
+            former = self.urls["default"]
+        else:
+            return None
+        path = self.ledger.with_suffix(f".{secrets.token_hex(4)}.toml")
+        path.write_text(f"outbox_aliases = [{json.dumps(former)}]")
+        return path
+
+
+def _respelled(url):
+    """Return another URL of the same broker."""
+    other = url.replace("127.0.0.1", "localhost").replace("postgresql:", "postgres:").replace("mysql:", "mariadb:")
+    return other.replace("/queues.db", "/./queues.db")
+
+
+@dataclass
+class Proxies:
+    """The proxies before the databases on Postgres, and before MySQL or Redis, if the case cuts them."""
+
+    postgres: Proxy | None = None
+    broker: Proxy | None = None
 
 
 @asynccontextmanager
 async def site_of(case, servers, admin, ledger):
-    """Yield a new site, and the proxy before its databases if the case has an outage."""
-    site, proxy = Site(f"c{secrets.token_hex(5)}", ledger), None
+    """Yield a new site, and its proxies."""
+    site, proxies = Site(f"c{secrets.token_hex(5)}", ledger), Proxies()
     async with AsyncExitStack() as stack:
-        server = direct = replace(servers.postgres, user="service")
-        pooled = case.pooler != "none"
-        if case.event == "outage":
-            proxy = Proxy.to_tcp("127.0.0.1", server.port) if pooled else Proxy.to_unix(server.sockets, server.port)
-            await stack.enter_async_context(proxy)
-            server = server.at(proxy.host, proxy.port)
-        for broker in databases_of(case):
-            name = f"{site.name}_{broker}"
-            await admin.execute(f"create database {name} owner service template prepared strategy file_copy")
-            stack.push_async_callback(_drop, admin, name)
-            site.urls[broker], site.direct[broker] = server.named(name).dsn, direct.named(name)
-        if pooled:
-            pooler = stack.enter_context(pgbouncer(server, "transaction", **_POOLER))
-            site.past_pooler = site.urls if case.pooler == "direct" else {}
-            site.urls = {broker: pooler.named(one.database).dsn for broker, one in site.direct.items()}
-        if case.source == "kafka":
-            site.urls["default"] = servers.kafka.url
-            site.expiring = login_url(servers.kafka.expiring, servers.kafka.logins["SCRAM-SHA-256"])
-            stack.push_async_callback(_delete_topics, servers.kafka, site.name)
-        elif case.source in ("rabbit", "stream"):
-            vhosts = rabbit.Vhosts(servers.rabbit, "combinations")
-            vhost = await asyncio.to_thread(vhosts.create)
-            stack.push_async_callback(asyncio.to_thread, vhosts.drop, vhost)
-            site.urls["default"] = vhost.url
-        elif case.source == "sqlite":
-            site.urls["default"] = f"sqlite:///{stack.enter_context(TemporaryDirectory())}/queues.db"
-            with in_file(site) as db:
-                db.executescript(_SQLITE_TABLES)
-        elif case.source == "mysql":
-            site.mysql = await asyncio.to_thread((made := servers.mysql.temporary()).__enter__)
-            stack.push_async_callback(asyncio.to_thread, made.__exit__, None, None, None)
-            await asyncio.to_thread(site.mysql.sql, "create table effect (place serial, item text)")
-            site.urls["default"] = site.mysql.url
-        elif case.source == "redis":
-            site.urls["default"] = servers.redis
-        yield site, proxy
+        await _add_databases(case, servers, admin, site, proxies, stack)
+        if not case.on_postgres and case.source != "memory":
+            site.foreign = site.urls["default"] = await _add_broker(case.source, case, servers, site, stack)
+        if case.sessions == "expiring":  # this listener wants a new login every 2 s
+            site.urls["default"] = login_url(servers.kafka.expiring, servers.kafka.logins["SCRAM-SHA-256"])
+        if case.has("blip") and case.source in ("mysql", "redis"):
+            port = urlsplit(site.foreign).port
+            proxies.broker = await stack.enter_async_context(Proxy.to_tcp("127.0.0.1", port))
+            for urls in (site.urls, site.neighbour):
+                if "default" in urls:
+                    urls["default"] = urls["default"].replace(f":{port}", f":{proxies.broker.port}")
+        if case.change == "move":
+            site.urls["default"] = site.urls["db"] = site.urls["db" if case.on_postgres else "default"]
+            site.target = site.urls.pop("target", "") or await _add_broker(case.target, case, servers, site, stack)
+        yield site, proxies
+
+
+async def _add_databases(case, servers, admin, site, proxies, stack):
+    server, direct = replace(servers.postgres, user="service"), replace(servers.postgres, user="web")
+    pooled = case.pooler != "none"
+    if case.has("outage", "blip"):
+        proxy = Proxy.to_tcp("127.0.0.1", server.port) if pooled else Proxy.to_unix(server.sockets, server.port)
+        proxies.postgres = await stack.enter_async_context(proxy)
+        server = server.at(proxy.host, proxy.port)
+    for broker in databases_of(case):
+        name = f"{site.name}_{broker}"
+        await admin.execute(f"create database {name} owner service template prepared strategy file_copy")
+        stack.push_async_callback(_drop, admin, name)
+        if case.has("timeout"):
+            limit = f"idle_in_transaction_session_timeout = '{TIMEOUT}s'"
+            await admin.execute(f"alter role service in database {name} set {limit}")
+        site.urls[broker], site.direct[broker] = server.named(name).dsn, direct.named(name)
+        if case.neighbours == "login":
+            site.neighbour[broker] = replace(server, user="neighbour").named(name).dsn
+    if pooled:
+        pooler = stack.enter_context(pgbouncer(server, "transaction", **_POOLER))
+        site.past_pooler = site.urls if case.pooler == "direct" else {}
+        site.urls = {broker: pooler.named(one.database).dsn for broker, one in site.direct.items()}
+
+
+async def _add_broker(kind, case, servers, site, stack):
+    """Make the case's part of a server that is not Postgres, and return its URL."""
+    if kind == "kafka":
+        stack.push_async_callback(_delete_topics, servers.kafka, site.name)
+        return servers.kafka.url
+    if kind in ("rabbit", "stream"):
+        node = servers.impatient_rabbit if case.source == "rabbit" and case.has("timeout") else servers.rabbit
+        vhosts = rabbit.Vhosts(node, "combinations")
+        vhost = await asyncio.to_thread(vhosts.create)
+        stack.push_async_callback(asyncio.to_thread, vhosts.drop, vhost)
+        if case.neighbours == "login":
+            site.neighbour["default"] = await asyncio.to_thread(logins.on_rabbit, vhost, site.name)
+        return vhost.url
+    if kind == "sqlite":
+        path = f"{stack.enter_context(TemporaryDirectory())}/queues.db"
+        with closing(sqlite3.connect(path)) as db:
+            db.executescript(_SQLITE_TABLES)
+        return f"sqlite:///{path}"
+    if kind == "mysql":
+        site.mysql = await asyncio.to_thread((made := servers.mysql.temporary()).__enter__)
+        stack.push_async_callback(asyncio.to_thread, made.__exit__, None, None, None)
+        await asyncio.to_thread(site.mysql.sql, "create table effect (place serial, item text)")
+        return site.mysql.url
+    if case.neighbours == "login":
+        own, site.neighbour["default"] = await asyncio.to_thread(logins.on_redis, servers.redis, site.name)
+        return own
+    return servers.redis
 
 
 def in_file(site):

@@ -22,6 +22,11 @@ ONCE_BROKEN = [  # these need more than two values
     "source=rabbit event=failing",
     "source=memory inbox=done neighbours=app",
     "source=lease event=kill order=key",
+    "source=rabbit event=timeout workers=8 order=key",
+    "source=kafka event=join pace=slow workers=8 order=key",
+    "source=lease event=blip second=blip workers=8 order=key",
+    "source=rabbit using=asyncpg outbox=table neighbours=login",
+    "source=lease change=move target=redis outbox=table neighbours=group store=db",
 ]
 
 
@@ -51,8 +56,9 @@ def test_build_refuses_with_the_listed_reason(pattern, reason):
             Path(),
             {"default": url} | {name: one.dsn for name, one in direct.items()},
             direct=direct,
-            expiring=url,
         )
+        if case.change == "move":
+            site.urls["default"] = site.urls["db"] = site.urls["db" if case.on_postgres else "default"]
         with pytest.raises(ExceptionGroup) as refusal:
             Service(case, site, None, MAIN).app.build()
         assert any(reason in str(error) for error in refusal.value.exceptions), f"{case}: {refusal.value}"

@@ -29,8 +29,15 @@ def together(*items):
     return ran(*items, steps=["begin"]) + ran(*items, steps=["handled", "end"])
 
 
-KILLED = sent(A) + ran(A, replica="victim") + fact("killed", replica="victim") + ran(A)
-LAPSED = "the lease of 1 messages in work has ended"
+SETTLED, KILL = fact("settling") + fact("settled"), fact("killed", replica="victim")
+KILLED = sent(A) + ran(A, replica="victim") + KILL + ran(A, call="again")
+LAPSED = fact("log", text="the lease of 1 messages in work has ended", count=30, replica="one")
+STALLED = fact("stalled", count=2000)
+OUTAGE, BLIP = (fact("away", text=how) + fact("health", count=503) + fact("back") for how in ("outage", "blip"))
+OUTAGE, BLIP = OUTAGE + fact("recovered"), BLIP + fact("recovered")
+FIRST, AGAIN = ran(A, replica="one"), ran(A, replica="two", call="again")
+BEGUN, ENDED = FIRST[:1], FIRST[1:]
+BLOCKED = fact("blocked", replica="one"), fact("unblocked", replica="one") + fact("health", count=200)
 SET, MERGED = sent(A, B) + fact("set", A, B), fact("merged", A, B)
 REPLACING = "jobs=records publisher=replace outbox=table"
 BATCH = "handler=batch transaction=own inbox=done"
@@ -57,23 +64,52 @@ LEDGERS = [  # the rule that breaks (0: none), the case, the ledger
     (2, "", fact("undone", A) + ran(A)),
     (2, "neighbours=app", sent(FOREIGN) + ran(FOREIGN) + ran(FOREIGN, group=OTHER)),
     (2, "", sent(A) + ran(A) + fact("misnamed", A, text="elsewhere")),
-    (0, "order=key commit=shared", sent(A, B) + ran(B) + fact("rolled back", B) + ran(A, B)),
-    (3, "order=key commit=shared", sent(A, B) + ran(A) + fact("rolled back", A) + ran(B, A)),
+    (0, "order=key commit=shared", sent(A, B) + ran(B) + fact("rolled back", B) + ran(A) + ran(B, call="b")),
+    (3, "order=key commit=shared", sent(A, B) + ran(A) + fact("rolled back", A) + ran(B) + AGAIN),
     (3, "order=key", sent(A, B) + ran(B, A)),
     (3, "order=key transaction=own", sent(A, B) + ran(A, B) + fact("effect", B, A)),
     (4, "", sent(A) + ran(A, A)),
     (4, "event=kill", KILLED + ran(A)),
     (4, "event=kill transaction=own", KILLED + fact("effect", A, A)),
-    (4, "event=outage", fact("recovered") + sent(A) + ran(A, A)),
-    (4, "event=outage", fact("recovered") + sent(A) + fact("log", text="a slow handler", count=30) + ran(A, A)),
-    (0, "event=outage", fact("recovered") + sent(A) + fact("log", text=LAPSED, count=30) + ran(A, A)),
+    (4, "event=kill", sent(A) + ran(A, replica="victim") + SETTLED + KILL + AGAIN),
+    (4, "event=kill", sent(A) + ran(A, replica="victim") + ran(A, replica="victim") + KILL),
+    (4, "event=kill", sent(A) + FIRST + KILL + AGAIN),
+    (0, "event=kill outbox=table", sent(A) + FIRST + KILL + AGAIN),
+    (4, "event=kill outbox=table", KILL + sent(A) + FIRST + AGAIN),
+    (0, "event=outage", sent(A) + SETTLED + FIRST + OUTAGE + AGAIN),
+    (4, "event=outage", sent(A) + FIRST + SETTLED + OUTAGE + AGAIN),
+    (4, "event=outage", OUTAGE + sent(A) + FIRST + AGAIN),
+    (4, "event=outage", OUTAGE + sent(A) + FIRST + LAPSED + AGAIN),
+    (4, "event=outage", OUTAGE + sent(A) + FIRST + STALLED + AGAIN),
+    (0, "event=outage", OUTAGE + sent(A) + FIRST + STALLED + LAPSED + AGAIN),
+    (4, "event=outage", OUTAGE + STALLED + LAPSED + sent(A) + FIRST + AGAIN),
+    (4, "event=blip", sent(A) + BEGUN + BLIP + AGAIN + ENDED),
+    (0, "event=blip source=rowlock", sent(A) + BEGUN + BLIP + ENDED + AGAIN),
+    (4, "event=timeout source=rowlock", sent(A) + FIRST + AGAIN),
+    (
+        0,
+        "event=timeout source=rowlock",
+        sent(A) + BEGUN + ran(A, steps=["handled", "end"], replica="one", time=9.0) + AGAIN,
+    ),
+    (4, "pace=slow", sent(A) + BEGUN + fact("stopping", replica="one") + ENDED + AGAIN),
+    (0, "pace=slow", sent(A) + BEGUN + fact("stopping", replica="one", time=-9.0) + ENDED + AGAIN),
+    (3, "order=key event=kill", sent(A, B) + ran(A, B, replica="victim") + KILL + AGAIN),
+    (0, "order=key event=kill", sent(A, B) + ran(A, B, replica="victim") + KILL + AGAIN + ran(B, call="b")),
+    (13, "order=key", sent(A, B) + together(A, B)),
+    (13, "order=key event=outage", sent(A) + BEGUN + OUTAGE + AGAIN + ENDED),
+    (0, "order=key event=outage handler=def", sent(A) + BEGUN + OUTAGE + AGAIN + ENDED),
+    (0, "order=key pace=slow", sent(A) + BEGUN + BLOCKED[0] + AGAIN + BLOCKED[1] + ENDED),
+    (14, "limit=running", sent(A) + BEGUN + fact("saturated", A, C) + ENDED),
+    (0, "limit=running", sent(A, C) + together(A, C)[:2] + fact("saturated", A, C) + together(A, C)[2:]),
+    (0, "change=group", sent(A) + ran(A) + fact("subscribed")),
+    (1, "change=group", fact("subscribed") + sent(A) + ran(A)),
     (4, "source=stream event=restart", sent(A, C) + ran(A) + fact("drained") + ran(A, C)),
     (5, "event=failing", sent(A) + fact("give up", A) + ran(A)),
     (6, "limit=running", sent(A, B, C) + together(A, B, C)),
     (6, "limit=key", sent(A, B) + together(A, B)),
     (6, "limit=rate", sent(*MANY) + ran(*MANY)),
     (7, "", fact("health", count=500)),
-    (7, "event=outage", fact("away") + fact("health", count=200) + fact("back")),
+    (7, "event=outage", fact("away", text="outage") + fact("health", count=200) + fact("back")),
     (7, "", fact("health", count=503) + fact("finished")),
     (8, "", fact("rows", text="tracked", count=1)),
     (8, "", fact("log", text="again") * (LOG_LINES + 1)),
@@ -89,6 +125,17 @@ LEDGERS = [  # the rule that breaks (0: none), the case, the ledger
     (10, REPLACING, REPLACED_LATE),
     (0, IN_CALLER, sent(A, B) + ran(A, B) + fact("record", A, text="cancelled")),
     (10, IN_CALLER, REPLACED_LATE),
+    (
+        10,
+        f"{REPLACING} transaction=store",
+        sent(A, B) + ran(A, B) + fact("effect", A, B) + fact("record", A, text="cancelled"),
+    ),
+    (
+        0,
+        "jobs=records publisher=unique change=group",
+        sent(A, B) + ran(A) + ran(B, group=LATE) + fact("record", B, text="waiting"),
+    ),
+    (10, "jobs=records publisher=unique change=group", sent(A, B) + ran(A) + fact("record", B, text="waiting")),
     (0, CRASHING, REPLACED_LATE + fact("effect", B)),
     (10, CRASHING, REPLACED_LATE + fact("effect", A, B)),
     (0, f"{REPLACING} transaction=store", UNDONE + fact("record", A, text="cancelled")),
@@ -109,6 +156,6 @@ LEDGERS = [  # the rule that breaks (0: none), the case, the ledger
 def test_a_ledger_breaks_its_rule(rule, line, entries, tmp_path):
     with closing(Ledger(tmp_path / "ledger")) as ledger:
         for kind, items, facts in entries:
-            ledger.note(kind, *items, time=1.0, **facts)
+            ledger.note(kind, *items, **{"time": 1.0, **facts})
         broken = [fault.partition(":")[0] for fault in judge(Case.parse(line), ledger)]
     assert broken == ([f"rule {rule}"] if rule else [])

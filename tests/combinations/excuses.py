@@ -1,0 +1,258 @@
+"""The documented causes of a repeat or an overlap. Each excuses the messages that were in flight at one moment."""
+
+import math
+import re
+from collections import Counter
+from itertools import pairwise
+from typing import NamedTuple
+
+from .ledger import DRAIN, MAIN, REBALANCE, SHORT, TIMEOUT
+
+_WARNING = 30
+_CONSUMER_TIMEOUT = re.compile(r"delivery acknowledgement on channel \d+ timed out|server's consumer_timeout")
+
+
+class Moment(NamedTuple):
+    """A fault from the place `at` to `until`. The outcomes before the place `since` were stored by then.
+
+    `replica`: whose handlers it concerns, or None for all. `handlers`: it concerns them, and not only senders.
+    """
+
+    cause: str
+    since: int
+    at: int
+    until: float
+    replica: str | None = None
+    handlers: bool = True
+
+    def hits(self, call):
+        """Return whether this call may have lost its lease or session."""
+        return self.handlers and self.replica in (None, call.replica) and call.place < self.until
+
+    def may_repeat(self, call, earlier, later):
+        """Return whether the message of `call` may have the success `later` after `earlier`."""
+        return self.hits(call) and self.surrounds(earlier, later)
+
+    def surrounds(self, earlier, later):
+        return self.since < earlier.place and self.at < later.place
+
+
+def is_resent(case):
+    """outbox-and-inbox.md: a tracked message comes again after `again`, without order. Only here is `again` short."""
+    return case.outbox == "tracked" and case.crashes
+
+
+def was_rolled_back(ledger, item, run):
+    """transactions.md, "Shared commits": this success was undone before the item's next one."""
+    undone = ledger.by_item("rolled back", run.group).get(item)
+    if not undone:
+        return False
+    later = (one.place for one in ledger.by_item("handled", run.group)[item] if one.place > run.place)
+    again = next(later, 0)
+    return any(run.place < one.place < again for one in undone)
+
+
+def ends_of_calls(ledger):
+    """Return the place at which each call has ended, by itself or with its process."""
+    ends = {entry.call: entry.place for entry in ledger.of("end")}
+    gone = {entry.replica: entry.place for entry in ledger.of("killed") + ledger.of("drained")}
+    cancelled = {entry.items[0]: entry.place for entry in ledger.of("cancelled")}
+    found = {}
+    for call in ledger.of("begin"):
+        end = ends.get(call.call, math.inf)
+        if call.count and end == math.inf:  # a child process that is killed notes no end
+            end = cancelled.get(call.items[0], end)
+        found[call.call] = min(end, gone.get(call.replica, math.inf))
+    return found
+
+
+def _call_of(ledger, run):
+    calls = [call for call in ledger.of("begin", run.group) if call.call == run.call and call.place < run.place]
+    return calls[-1] if calls else run
+
+
+def _stalls(ledger, start, end):
+    """Return the seconds for which the machine has stalled between two times."""
+    return sum(
+        one.count / 1000 for one in ledger.of("stalled") if start < one.time and one.time - one.count / 1000 < end
+    )
+
+
+def _settled_before(ledger, entry):
+    """Return the last place whose outcomes were stored before this entry."""
+    blocks = list(zip(ledger.of("blocked"), ledger.of("unblocked"), strict=False))
+    since = 0
+    for start, end in zip(ledger.of("settling"), ledger.of("settled"), strict=False):
+        blocked = any(first.place < end.place and start.place < last.place for first, last in blocks)
+        if end.place < entry.place and not blocked and not _stalls(ledger, start.time, end.time):
+            since = start.place
+    return since
+
+
+def _place_at(ledger, time):
+    return max((one.place for one in ledger.of("health") if one.time < time), default=0)
+
+
+def _needs_a_session(case):
+    """transactions.md, postgres.md: a transaction, a lock and a reader of the log end with their connection."""
+    return case.in_sql or case.locks_rows or case.source in ("advisory", "wal")
+
+
+def moments(case, ledger):
+    """Return the moments at which a message may be repeated. README.md, guarantee 2."""
+    found = []
+
+    def add(cause, start, until, **facts):
+        found.append(Moment(cause, _settled_before(ledger, start), start.place, until, **facts))
+
+    for kill in ledger.of("killed"):
+        add("its process was killed", kill, math.inf, replica=kill.replica)
+    ends = [one.place for one in ledger.of("recovered")] + [math.inf]
+    for away, end in zip(ledger.of("away"), ends, strict=False):
+        if away.text == "outage":
+            add("its lease ended in an outage", away, end)
+        else:
+            add("its session was cut", away, end, handlers=_needs_a_session(case))
+    if case.pace == "slow":
+        for start, end in zip(ledger.of("blocked"), ledger.of("unblocked"), strict=False):
+            add(
+                "its process was blocked past its lease",
+                start,
+                _place_at(ledger, end.time + SHORT),
+                replica=start.replica,
+            )
+    if case.has("timeout"):
+        found += _timeouts(ledger)
+    if case.crashes or case.pace == "slow":  # a scaled timer also expires on a busy machine, and the app warns of that
+        for line in ledger.of("log"):
+            if line.count >= _WARNING and _stalls(ledger, line.time - 2 * SHORT, line.time) >= SHORT / 4:
+                start = _place_at(ledger, line.time - 2 * SHORT)
+                found.append(Moment("the machine stalled", start, start, line.place, line.replica or None))
+    return found
+
+
+def _timeouts(ledger):
+    cause = "the server's timeout ended its session"
+    ends = {entry.call: entry for entry in ledger.of("end")}
+    for call in ledger.of("begin"):  # Postgres: a transaction was idle for this long
+        if call.call not in ends or ends[call.call].time - call.time > TIMEOUT * 0.9:
+            until = ends[call.call].place if call.call in ends else math.inf
+            yield Moment(cause, _settled_before(ledger, call), call.place, until, call.replica)
+    for line in ledger.of("log"):  # RabbitMQ: a message of the channel was unsettled for this long
+        if _CONSUMER_TIMEOUT.search(line.text):
+            start = _place_at(ledger, line.time - TIMEOUT)
+            yield Moment(cause, start, start, line.place, line.replica or None)
+
+
+def _outlasts_the_drain(case, ledger, call, time):
+    """running.md: the drain gives up a handler, and its message goes to another process."""
+    stops = [stop for stop in ledger.of("stopping", MAIN) if stop.replica == call.replica]
+    return case.pace == "slow" and any(time - stop.time > DRAIN * 0.9 for stop in stops)
+
+
+def outlasted(case, ledger, call, other):
+    """handlers.md: a thread or a blocked process that outlasts its lease or session may run beside `other`."""
+    if case.handler == "def" and _outlasts_the_drain(case, ledger, call, other.time):
+        return True
+    for moment in moments(case, ledger):
+        unstoppable = case.handler == "def" or "blocked" in moment.cause or "stalled" in moment.cause
+        if (
+            unstoppable
+            and moment.hits(call)
+            and moment.at < other.place
+            and moment.at < ends_of_calls(ledger)[call.call]
+        ):
+            return True
+    return False
+
+
+def ends_late(case, ledger, item, run):
+    """Return whether this success may follow those of later messages of its key."""
+    runs = ledger.by_item("handled", run.group)[item]
+    if run is runs[0]:
+        return False
+    if _copies(case, ledger, item, run.group):
+        return True
+    return any(outlasted(case, ledger, _call_of(ledger, one), run) for one in runs)
+
+
+def _behind_the_position(case, ledger, item, earlier, later):
+    """rabbitmq.md, changes.md: the group stores one position, which cannot pass an older message that is unfinished."""
+    committed, handled = ledger.by_item("committed"), ledger.by_item("handled", MAIN)
+    if earlier.group != MAIN or item not in committed:
+        return False
+    older = [one for one, sent in ledger.by_item("publishing").items() if sent[0].place < committed[item][0].place]
+    if case.relayed:  # a relay keeps the order only within a key, so these can be older in the stream
+        older += [one for one, at in committed.items() if one.key != item.key and at[0].place < earlier.place]
+    older = [one for one in older if one.app == MAIN and one != item]
+    failing = ledger.by_item("failed", MAIN).keys() - handled.keys()
+    stops = [stop for kind in ("drained", "paused", "killed", "unblocked", "back") for stop in ledger.of(kind)]
+    for stop in stops:
+        if stop.replica in ("", earlier.replica) and earlier.place < stop.place:
+            successes = [run for one in older for run in handled.get(one, ())]
+            if failing & set(older) or any(
+                run.place > earlier.place
+                and run is not later
+                and (run.place > stop.place or run.replica != earlier.replica)
+                for run in successes
+            ):
+                return True
+    return False
+
+
+def _copies(case, ledger, item, group):
+    """inbox.md, "Modes": with marks after the handler, two copies can run in two processes at once."""
+    if case.inbox != "done" or item.act != "twice" or len(ledger.by_item("publishing").get(item, ())) < 2:
+        return False
+    replicas = [one.replica for one in ledger.by_item("handled", group)[item]]
+    return len(set(replicas)) == len(replicas)
+
+
+def _senders(case):
+    """Return how many subscribers pass a message on before its handler. Each may send it again."""
+    if case.inbox != "none":
+        return 0
+    return case.relayed + (case.publisher == "handler") * (1 + case.relayed)
+
+
+def _cause_of_repeat(case, ledger, item, earlier, later, used):
+    """Return the reason why `item` may have the success `later` after `earlier`, or None. `used` counts the excuses."""
+    if was_rolled_back(ledger, item, earlier):
+        return "its shared transaction was rolled back"
+    if case.transaction != "none" and earlier.group == MAIN:  # jobs.md: the other messages of the batch come again
+        records = ledger.by_item("record")
+        if any(records[one][-1].text == "cancelled" for one in earlier.items if one != item and one in records):
+            return "a job of its transactional batch was cancelled"
+    call, run = min(((_call_of(ledger, run), run) for run in (earlier, later)), key=lambda pair: pair[0].place)
+    published = ledger.by_item("publishing").get(item, [later])[0]
+    for moment in moments(case, ledger):
+        if moment.may_repeat(call, earlier, later) and not used[moment]:
+            used[moment] += 1
+            return moment.cause
+        end = moment.at if moment.until == math.inf else moment.until
+        if published.place < end and moment.surrounds(earlier, later) and used[moment, "sender"] < _senders(case):
+            used[moment, "sender"] += 1
+            return "its sender was interrupted"
+    if _outlasts_the_drain(case, ledger, call, run.time):
+        return "it outlasted the drain"
+    if (case.source, case.pace, case.order) == ("kafka", "slow", "none") and run.time - call.time > REBALANCE:
+        changes = ledger.of("starting", MAIN)[1:] + ledger.of("stopping", MAIN)
+        if any(one.place < run.place for one in changes):  # brokers.md, "long handlers"
+            return "it outlasted a rebalance"
+    if case.inbox == "none" and is_resent(case):
+        return "tracked and sent again"
+    one_position = case.inbox == "none" and case.source in ("stream", "wal")
+    if one_position and _behind_the_position(case, ledger, item, earlier, later):
+        return "finished behind the position"
+    if _copies(case, ledger, item, earlier.group):
+        return "copies in two processes at once"
+    return None
+
+
+def repeats(case, ledger, groups):
+    """Yield the group, the item and the cause (or None) of each repeated success."""
+    for group in groups:
+        for item, entries in ledger.by_item("handled", group).items():
+            used = Counter()
+            for earlier, later in pairwise(entries):
+                yield group, item, _cause_of_repeat(case, ledger, item, earlier, later, used)

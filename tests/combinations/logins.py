@@ -1,0 +1,40 @@
+"""Logins for two apps on one broker, each with the rights that the manual advises for its own names."""
+
+from dataclasses import replace
+from urllib.parse import urlsplit
+
+import redis
+
+from tests.services._rabbit_control import term
+from tests.services._rabbit_vhosts import permissions
+
+from .ledger import MAIN, OTHER
+
+
+def _names(site):
+    return {MAIN: [site, f"{site}_requests", f"{site}_merges"], OTHER: [f"{site}_other"]}
+
+
+def on_rabbit(vhost, site):
+    """rabbitmq.md, "Rights". Restrict the user of the vhost, and return the URL of the neighbour."""
+    neighbour = replace(vhost, user=f"{vhost.user}_other")
+    steps = [f"ok = rabbit_auth_backend_internal:add_user({term(neighbour.user)}, {term(vhost.password)}, <<>>)"]
+    for role, user in ((MAIN, vhost.user), (OTHER, neighbour.user)):
+        names = "|".join(_names(site)[role])
+        group = f"({role}|late){site}"
+        own = rf"^({names})(\.kept|\.dead|\.dead\.kept|\.{group}|\.({group}\.retry|delay)(\.[0-9]+)?)?$"
+        steps.append(permissions(vhost.vhost, user, own, own, own))
+    vhost.evaluate(",".join(steps))
+    return neighbour.url
+
+
+def on_redis(url, site):
+    """redis.md, "Rights". Return the URLs of the service and of the neighbour."""
+    urls = []
+    with redis.Redis.from_url(url, socket_timeout=60) as client:
+        for role, names in _names(site).items():
+            keys = [f"~{name}{suffix}" for name in names for suffix in ("", ".dead")]
+            rights = [*keys, "~streamfw:*", "~streamfw.reply.*", "+@all", "-@dangerous", "+info"]
+            client.execute_command("ACL", "SETUSER", role + site, "on", f">{site}", *rights)
+            urls.append(f"redis://{role}{site}:{site}@127.0.0.1:{urlsplit(url).port}")
+    return urls
