@@ -64,8 +64,8 @@ class RabbitBroker(Broker):
     - `priorities` (0): highest AMQP priority to publish with. streamfw's priority 0 becomes the middle of that range.
       Classic queues must be declared with priorities (``RabbitQueue(priorities=..)``). Quorum queues have priorities
       from 4.3 on. There, a message without one gets 4, which is the middle if you set 8.
-    - `consumer_timeout` (1800.0): set it to the server's time limit for an unsettled message. No message waits in
-      the process for more than half of that time, and handlers that take longer cause a warning.
+    - `consumer_timeout` (1800.0): set it to the server's time limit for an unsettled message. Without an order, no
+      message waits in the process for more than half of that time. Messages that take longer cause a warning.
 
     Raises `ValueError`, which names the option, for a wrong value.
     """

@@ -28,7 +28,7 @@ Theory of operation
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from decimal import Decimal
 from typing import Final, Literal, Protocol, TypeAlias
@@ -246,6 +246,8 @@ class Channel(Protocol):
     on_cancelled: Callable[[str], None] | None
     """Called with the consumer tag if the *server* ends a consumer, because its queue was deleted or lost its leader.
     The channel stays open, and its deliveries can still be settled."""
+    on_silence: Callable[[], None] | None
+    """Called again and again while the server has been silent for so long that it may soon give up the connection."""
 
     def take(self) -> list[RawDelivery]:
         """Remove and return all deliveries, in order."""
@@ -253,6 +255,15 @@ class Channel(Protocol):
 
     async def qos(self, prefetch: int) -> None:
         """Set how many unsettled deliveries each *later* consumer may have. 0 means no limit."""
+        ...
+
+    async def forbid_restart(self) -> None:
+        """Make the server cancel the consumer of a quorum queue or stream that is deleted, until the next `qos`.
+
+        If the queue is back at once, 3.10 would start the consumer again without telling us, and then discard its
+        deliveries. 4.2 always cancels. These queues refuse new consumers on a channel with a shared prefetch, so this
+        call sets one. It does nothing from 3.13 on, where an operator can forbid that.
+        """
         ...
 
     async def consume(
@@ -295,6 +306,12 @@ class Channel(Protocol):
     def reject(self, tag: int, requeue: bool = True) -> bool:
         """Reject one delivery, with AMQP's older method. Quorum queues of every version count it towards the delivery
         limit. From 4.3 on, they do not count a `nack` that requeues."""
+        ...
+
+    async def commit(self, acknowledged: Sequence[tuple[int, bool]], *, park: bool) -> None:
+        """Commit these arguments of `ack`, and no others, in an AMQP transaction. `park`: then acknowledge all other
+        deliveries without a commit. After the first call, the channel can only settle this way. Raises
+        `BrokerError`."""
         ...
 
     # Publishing, on a channel that was opened with ``confirms=True``

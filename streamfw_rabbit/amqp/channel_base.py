@@ -7,10 +7,12 @@ import asyncio
 import itertools
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
 import aiormq
+from pamqp import commands
+from pamqp.frame import marshal
 
 from streamfw_rabbit.errors import DRIVER_ERRORS, ChannelGone, Closed, closing_error, reason
 
@@ -74,12 +76,14 @@ class BaseChannel(ABC):
         self.counters = ChannelCounters()
         self.on_delivery: Callable[[], None] | None = None
         self.on_cancelled: Callable[[str], None] | None = None
+        self.on_silence: Callable[[], None] | None = None
         self.on_answers: Callable[[], None] | None = None
         self.unconfirmed_bytes = 0
         self._connection = connection
         self._frame_max = connection.frame_max
         self._loop = asyncio.get_running_loop()
         self._confirms = confirms
+        self._transacts = False
         self._sequence = 0
         # By sequence number: the receipts, the index in them, and the size of the body.
         self._pending: dict[int, tuple[Receipts, int, int]] = {}
@@ -118,6 +122,10 @@ class BaseChannel(ABC):
 
     async def qos(self, prefetch: int) -> None:
         await self._call("setting the prefetch", self.library.basic_qos(prefetch_count=prefetch))
+
+    async def forbid_restart(self) -> None:
+        if () < self._connection.server_version < (3, 13):
+            await self._call("setting a shared prefetch", self.library.basic_qos(prefetch_count=65535, global_=True))
 
     async def consume(
         self,
@@ -173,6 +181,26 @@ class BaseChannel(ABC):
         self._settled_at = self._loop.time()
         self._send(frame)
         return True
+
+    async def commit(self, acknowledged: Sequence[tuple[int, bool]], *, park: bool) -> None:
+        # The rollback withdraws what was parked. Without it, the commit would end unhandled messages.
+        first = commands.Tx.Rollback() if self._transacts else commands.Tx.Select()
+        self._transacts = True
+        frames = [marshal(first, self.number)]
+        frames += [_frames.ack_frame(self.number, tag, multiple) for tag, multiple in acknowledged]
+        frames.append(marshal(commands.Tx.Commit(), self.number))
+        if park:
+            frames.append(marshal(commands.Basic.Ack(0, multiple=True), self.number))
+        await self._call("acknowledging", self._settle_with_answers(b"".join(frames), answers=2))
+
+    async def _settle_with_answers(self, frames: bytes, answers: int) -> None:
+        library = self.library
+        async with library.lock:
+            if not self._settle(frames):
+                raise ConnectionError("the channel was closed")
+            for _ in range(answers):
+                await library.create_task(library.rpc_frames.get())  # a task of aiormq, which ends with the channel
+                library.rpc_frames.task_done()
 
     # Publishing
 

@@ -241,6 +241,10 @@ class ServerConnection(ABC):
                 2 * self._heartbeat,
             )
         pause = min(1.0, self._heartbeat / 4 or 1.0)
+        # The server waits for at least two intervals, and our last heartbeat may be half an interval older than its.
+        if self._heartbeat and lag < pause and silent > 1.5 * self._heartbeat - pause:
+            for channel in list(self.channels.values()):
+                told(channel.on_silence)
         self._looks_at = now + pause
         self._timer = self._loop.call_later(pause, self._watch)
 

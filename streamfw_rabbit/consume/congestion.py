@@ -10,6 +10,9 @@ Theory of operation
     earlier, so a consumer that takes a part of them and returns it changes their order. The size is therefore stored
     as a note. The standbys become active one after another, before the new channel does. Each reads the note, and
     replaces its channel too. The note is removed when a process finds the queue short and without consumers.
+
+    Processes may also be configured with different sizes. So each stores its own before it consumes, unless it finds a
+    larger one. Consumers become active in the order of their starts, so none follows one with a larger prefetch.
 """
 
 from __future__ import annotations
@@ -171,11 +174,18 @@ class Congestion:
         return window.agreed > window.size
 
     async def read_agreement(self) -> None:
-        """Find the prefetch that the consumers have agreed on, before the first channel is opened."""
-        if self._notebook is None or self._window.agreed or _PREFETCH not in await self._notebook.read():
+        """Before a channel is opened, find the largest prefetch of all consumers, and store ours if it is that one."""
+        window, notebook = self._window, self._notebook
+        if notebook is None:
             return
-        ready, consumers = await self._queue_now()
-        if not consumers and ready <= self._window.size:
-            self._notebook.remove(_PREFETCH)
-        # Again, because a consumer that was counted may have removed it.
-        self.is_behind(await self._notebook.read())
+        notes = await notebook.read()
+        if not window.agreed and _PREFETCH in notes and notes[_PREFETCH].count > window.size:
+            ready, consumers = await self._queue_now()
+            if not consumers and ready <= window.size:
+                notebook.remove(_PREFETCH)
+            notes = await notebook.read()  # again, because a consumer that was counted may have removed it
+        self.is_behind(notes)
+        window.agreed = max(window.agreed, window.size)
+        if _PREFETCH not in notes or notes[_PREFETCH].count < window.agreed:
+            notebook.put(_PREFETCH, Note(window.agreed, pause=math.inf))
+            await notebook.store()

@@ -25,9 +25,9 @@ Theory of operation
       empty, nothing changes.
 
     For the same reason the prefetch is fixed where the queue would do something else in between: serve the next
-    consumer in an order, or delete itself after its last consumer. There it stays small, and gets smaller on the next
-    channel if the server's timeout was exceeded. If bodies turn out too large for it, the channel is replaced as soon
-    as no handler is running, and all deliveries return together and in order. The same happens for a larger prefetch.
+    consumer in an order, or delete itself after its last consumer. Such a prefetch never shrinks, because a quorum
+    queue would mix up the returned messages. It can grow on a new channel (see `congestion`), and its messages are kept
+    from the server's timeout (see `parking`).
 
     A consumer's prefetch counts only its own deliveries. So to reduce the total, the next consumer starts when enough
     of the earlier deliveries are settled.
@@ -43,7 +43,7 @@ from typing import Any, Final
 
 from streamfw.broker import Subscription
 from streamfw.errors import BrokerError
-from streamfw_rabbit.amqp.channel import Channel, FieldTable
+from streamfw_rabbit.amqp.channel import Channel, FieldValue
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import Closed, NotFound
 from streamfw_rabbit.topology.declarations import Plan
@@ -99,17 +99,16 @@ class Window:
         """Whether a consumer may make way for the next one."""
         self.fixed = source.prefetch is not None or not self.changes
         self.renews = alone and source.lasting and not source.exclusive_consumer and source.prefetch is None
-        """Whether another channel may be begun for another prefetch."""
+        """Whether another channel may be begun for a larger prefetch."""
         self.most = min(source.prefetch or subscription.prefetch, _MOST)
         at_once = subscription.workers * (subscription.batch or 1)
         self._least = min(self.most, at_once)
         self.size = self.most
         if source.prefetch is None:
-            # Messages of one busy key may fill the prefetch and keep workers from other keys. So it is large if it can
-            # be reduced later.
+            # Messages of one busy key may fill the prefetch and keep workers from other keys. So it is large.
             fixed = max(_FIXED, subscription.max_bytes // _ASSUMED) if self.renews else _FIXED
             self.size = min(self.most, max(1 if self.changes else fixed, at_once))
-        self._whole = self.size  # for small bodies, if the prefetch can be changed
+        self._first = self.size
         self._ahead = min(_AHEAD, timeout / 4)
         self._max_bytes = subscription.max_bytes
         self._average = 0.0
@@ -133,14 +132,12 @@ class Window:
 
     def begin(self) -> None:
         """Note that a new channel begins."""
-        if self.renews:
-            self.size = min(max(self._whole, self.agreed), self.fitting)
+        self.size = max(self.size, self.agreed)
 
     @property
     def excess(self) -> float:
-        """Return by which factor the bytes would exceed the limit if the whole prefetch arrived. 0: the prefetch cannot
-        be smaller."""
-        return self.size * self._average / self._max_bytes if self.size > self.fitting else 0.0
+        """Return by which factor the bytes would exceed the limit if the whole prefetch arrived."""
+        return self.size * self._average / self._max_bytes
 
     def wanted(self, empty: bool, settled: int, now: float) -> int:
         """Return the best prefetch. `empty`: no messages wait in this process. `settled`: number of settled messages on
@@ -165,7 +162,7 @@ class Window:
     def wider(self, ready: int, held: int) -> int:
         """Return the prefetch for the next channel, if a waiting key fills this one and `ready` messages are behind it.
         `held`: how many messages may wait."""
-        return min(max(4 * self.size, 2 * (self.size + ready)), held + self._whole, self.fitting, _MOST)
+        return min(max(4 * self.size, 2 * (self.size + ready)), held + self._first, self.fitting, _MOST)
 
     def _measure(self, settled: int, now: float) -> None:
         count = settled - self._settled
@@ -181,11 +178,10 @@ class Window:
 
     def shrink(self) -> None:
         """Note that messages have waited for too long. If the prefetch can be changed, it drops to the minimum and
-        grows again with the pace. Otherwise it goes down by one step per closed channel."""
-        self.fixed = self.fixed and not self.changes
-        self.size = self._least if self.changes else max(self._least, self.size // 4)
-        self._whole = self.size
-        self._pace, self._since = 0.0, 0.0
+        grows again with the pace."""
+        if self.changes:
+            self.fixed, self.size = False, self._least
+            self._pace, self._since = 0.0, 0.0
 
 
 class Consumer:
@@ -201,6 +197,7 @@ class Consumer:
         channel: Channel,
         plan: Plan,
         window: Window,
+        server_version: tuple[int, ...],
         *,
         last: Callable[[], int],
         untold: Callable[[int, int], int],
@@ -208,6 +205,7 @@ class Consumer:
     ) -> None:
         self._channel, self._plan, self._window = channel, plan, window
         self._last, self._untold, self._go_on = last, untold, go_on
+        self._version = server_version
         self._tag = ""
         self._before = 0  # the last tag of an earlier consumer
         self._prefetch = window.size
@@ -221,12 +219,19 @@ class Consumer:
         `BrokerError`."""
         source = self._plan.source
         tag = f"{self._plan.queue[:100]}-{secrets.token_hex(4)}"
-        arguments: FieldTable = {"x-priority": source.consumer_priority} if source.consumer_priority else {}
+        arguments: dict[str, FieldValue] = {"x-priority": source.consumer_priority} if source.consumer_priority else {}
+        if source.type == "classic" and self._plan.declare == "declare" and () < self._version < (4, 0):
+            arguments["x-cancel-on-ha-failover"] = True  # like `forbid_restart`; other queues refuse this
         self._prefetch = prefetch or self._window.size
         await self._channel.qos(self._prefetch)
         self._before = self._last()
         await self._channel.consume(self._plan.queue, tag, arguments=arguments, exclusive=source.exclusive_consumer)
         self._tag = tag
+        await self._forbid_restart()
+
+    async def _forbid_restart(self) -> None:
+        if self._plan.source.type == "quorum":
+            await self._channel.forbid_restart()
 
     @property
     def busy(self) -> bool:
@@ -340,3 +345,4 @@ class Consumer:
     async def heard(self) -> None:
         """Return when the server has read everything that was sent on the channel. Raises a `BrokerError`."""
         await self._channel.qos(self._window.size)
+        await self._forbid_restart()

@@ -8,9 +8,12 @@ consumer instead of the channel, and only for quorum queues. The source then ope
 from __future__ import annotations
 
 import logging
+import re
 from collections import deque
 
-__all__ = ["LOOKS", "ConsumerTimeout"]
+from streamfw_rabbit.errors import Closed
+
+__all__ = ["LOOKS", "ConsumerTimeout", "timeout_in"]
 
 log = logging.getLogger("streamfw.rabbit")
 
@@ -18,13 +21,22 @@ LOOKS = 32
 """The number of checks during the server's timeout."""
 
 _TOO_LONG = 0.5 - 2 / LOOKS  # share of the timeout; at the next check it would still be less than a half
+_PRECONDITION_FAILED = 406
+_TOLD = re.compile(r"timed out\. Timeout value used: (\d+) ms")
+
+
+def timeout_in(closed: Closed) -> float | None:
+    """Return the server's timeout in seconds, if that is why it has closed a channel."""
+    told = _TOLD.search(closed.text) if closed.code == _PRECONDITION_FAILED else None
+    return None if told is None else int(told[1]) / 1000
 
 
 class ConsumerTimeout:
-    """Warns once if a delivery is unsettled for half of `limit` seconds. `where`: the subscriber, for the log."""
+    """Warns once if a delivery is unsettled for half of `limit` seconds. `where`: the subscriber, for the log.
+    `parks`: the server will not take it back."""
 
-    def __init__(self, where: str, limit: float) -> None:
-        self._where, self._limit = where, limit
+    def __init__(self, where: str, limit: float, parks: bool) -> None:
+        self._where, self._limit, self._parks = where, limit, parks
         self._arrived: deque[tuple[float, int]] = deque()  # times of checks, and the last tag at each
         self._warned = 0
 
@@ -35,13 +47,11 @@ class ConsumerTimeout:
             arrived.popleft()
         if arrived and now - arrived[0][0] >= self._limit / 2 and oldest > self._warned:
             self._warned = arrived[0][1]
-            log.warning(
-                "%s: a message has been here for %.0f s and is not settled; RabbitMQ takes back what is here when it "
-                "takes longer than consumer_timeout, %.0f s, and gives it to others",
-                self._where,
-                now - arrived[0][0],
-                self._limit,
-            )
+            then = "RabbitMQ takes back what is here when it takes longer than consumer_timeout, %.0f s, for others"
+            if self._parks:
+                then = "it stays here beyond consumer_timeout, %.0f s, and later messages may wait for it"
+            text = "%s: a message has been here for %.0f s and is not settled; " + then
+            log.warning(text, self._where, now - arrived[0][0], self._limit)
         if last >= oldest and (not arrived or last > arrived[-1][1]):
             arrived.append((now, last))
 

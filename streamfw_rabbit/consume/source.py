@@ -16,7 +16,9 @@ Theory of operation
 
     A subscription with an order closes differently. If its consumer were cancelled, the next consumer would start at
     once, and would get messages behind those that are still unsettled here. So the source keeps consuming into its
-    inbox until it closes. Then everything returns together, in order.
+    inbox until it closes. Then everything returns together, in order. If it loses its channel or its consumer, another
+    process continues at once. So its running handlers are cancelled, also when the server may soon give up a silent
+    connection.
 """
 
 from __future__ import annotations
@@ -51,7 +53,7 @@ from streamfw_rabbit.topology.declarations import Plan, declare, declared, queue
 
 from .congestion import Congestion
 from .consumer import Window, may_be_ours, try_on_own_connection
-from .consumer_timeout import LOOKS
+from .consumer_timeout import LOOKS, timeout_in
 from .delivery import RabbitDelivery, maker_of, returns_of
 from .notebook import Notebook
 from .recovery import Recovery
@@ -62,11 +64,8 @@ __all__ = ["RabbitSource"]
 
 log = logging.getLogger("streamfw.rabbit")
 
-_PRECONDITION_FAILED: Final = 406
-_TOO_MUCH: Final = 1.25  # times max_bytes; a smaller prefetch is worth a new channel
-_FAR_TOO_MUCH: Final = 3.0  # times max_bytes; a smaller prefetch is worth interrupting handlers
-_QUIET: Final = 5.0  # seconds for handlers to finish before that
-_RENEWS: Final = 60.0  # seconds between two such changes
+_TOO_MUCH: Final = 3.0  # times max_bytes; a fixed prefetch is worth a warning
+_QUIET: Final = 5.0  # seconds for handlers to finish before a new channel with a larger prefetch
 _LINGER: Final = 0.25  # seconds until a quorum queue has certainly got what its channel has read
 _ADOPTS: Final = 2.0  # seconds to finish retries when the source closes
 _SLICE: Final = 1.0  # seconds between two checks whether the source was stopped
@@ -117,7 +116,9 @@ class RabbitSource(Source):
         self._suspect = False  # a connection ended, perhaps because of this queue
         self._why = "not open yet"
         self._waiter: asyncio.Future[None] | None = None
-        self._renewed_at = float("-inf")
+        self._timeout = settings.consumer_timeout  # or the server's, once it has told a shorter one
+        self._warns_of_bytes = self._window.renews
+        self._abandoned: asyncio.Task[None] | None = None  # closes a channel that was given up
         self._adopting: asyncio.Task[None] | None = None
         self._watching: asyncio.TimerHandle | None = None
         self._stopped = self._closed = False
@@ -166,7 +167,7 @@ class RabbitSource(Source):
         self._window.begin()
         try:
             with declared(self._plan):
-                await self._consume(channel)
+                await self._consume(channel, connection.server_version)
         except BaseException:
             if self._has(channel):
                 self._forget_channel()
@@ -174,21 +175,21 @@ class RabbitSource(Source):
             raise
         self._adopt()
 
-    async def _consume(self, channel: Channel) -> None:
-        timeout = self._settings.consumer_timeout
+    async def _consume(self, channel: Channel, version: tuple[int, ...]) -> None:
         self._held = held = UnsettledDeliveries(
-            channel, self._plan, self._window, self._subscription, timeout, self._go_on, self._recovery
+            channel, version, self._plan, self._window, self._subscription, self._timeout, self._go_on, self._recovery
         )
         self._why = "the consumer starts"
         channel.on_closed = partial(self._ended, channel)
         channel.on_cancelled = partial(self._cancelled, channel)
         channel.on_delivery = self._wake
+        if self._subscription.ordered_by is not None:
+            channel.on_silence = partial(self._silent, channel)
         if channel.closed is not None:
             raise ChannelGone(channel.closed, "opening")
         await held.consumer.begin()
         self._require_open()  # it may have been closed meanwhile
-        if channel.closed is None:
-            self._live = True
+        self._live = self._has(channel) and channel.on_cancelled is not None
 
     def _adopt(self) -> None:
         """Take over dead letters that were stored before this name had a subscriber."""
@@ -206,21 +207,39 @@ class RabbitSource(Source):
     def _ended(self, channel: Channel, closed: Closed) -> None:
         if not self._has(channel):
             return
-        self._mind_time(closed.code == _PRECONDITION_FAILED and "timed out" in closed.text)
-        self._forget_channel()
-        self._why, self._suspect = str(closed), self._suspect or may_be_ours(closed)
-        self._drop(channel.channel_id)
-        self._wake()
+        self._mind_time(timeout_in(closed))
+        self._suspect = self._suspect or may_be_ours(closed)
+        self._lose(channel, str(closed))
 
     def _cancelled(self, channel: Channel, tag: str) -> None:
-        if self._has(channel):
-            self._live = False
-            self._mind_time()
-            self._why = (
-                f"the server ended the consumer of queue {self._plan.queue!r}: it was deleted, or lost its leader, or "
-                "(from 4.3 on) a message was here for longer than the server's consumer_timeout"
-            )
+        if not self._has(channel):
+            return
+        channel.on_cancelled = None
+        self._mind_time(None)
+        why = (
+            f"the server ended the consumer of queue {self._plan.queue!r}: it was deleted, or lost its leader, or "
+            "(from 4.3 on) a message was here for longer than the server's consumer_timeout"
+        )
+        if self._subscription.ordered_by is not None:
+            self._abandon(channel, why)
+        else:
+            self._live, self._why = False, why
             self._wake()
+
+    def _silent(self, channel: Channel) -> None:
+        if self._held is not None and self._has(channel) and self._held.open:
+            self._abandon(channel, "the server is silent, and may soon give the messages to another process")
+
+    def _abandon(self, channel: Channel, why: str) -> None:
+        """Give up a channel that is still open, because its keys may go to another process."""
+        self._lose(channel, why)
+        self._abandoned = asyncio.create_task(channel.close(), name=f"streamfw rabbit {self._plan.queue} closes")
+
+    def _lose(self, channel: Channel, why: str) -> None:
+        self._forget_channel()
+        self._why = why
+        self._drop(channel.channel_id)
+        self._wake()
 
     def _forget_channel(self) -> None:
         if self._held is not None:
@@ -262,8 +281,8 @@ class RabbitSource(Source):
             if self._congestion.wider and await self._widen():
                 continue
             found, recovery = self._take(limit, max_bytes), self._recovery
-            if found and self._window.renews and self._window.excess >= _TOO_MUCH and await self._renew():
-                continue  # the messages return with the others
+            if self._warns_of_bytes and self._window.excess >= _TOO_MUCH:
+                self._warn_of_bytes()
             if recovery is not None and (recovery.queue or any(map(_REDELIVERED, found))):
                 found = await self._recover(recovery, found, limit)
                 if not found and self._live:
@@ -284,7 +303,10 @@ class RabbitSource(Source):
         if not recovery.unread:
             return await recovery.take(limit)
         if self._congestion.is_behind(await recovery.read()) and not self._stopped:
+            self._subscription.pump.hold()
+            await self._subscription.pump.hand_over(self._timeout / 2)
             await self.reopen()
+            self._resume()
         return []
 
     def _note_returns(self, held: UnsettledDeliveries, returns: int) -> None:
@@ -307,22 +329,16 @@ class RabbitSource(Source):
         self._resume()
         return self._stopped or self._held is not held
 
-    async def _renew(self) -> bool:
-        """Continue with a smaller prefetch on a new channel, if no handler is running or the limit is far exceeded."""
-        loop, pump, window = asyncio.get_running_loop(), self._subscription.pump, self._window
-        if loop.time() < self._renewed_at + _RENEWS:
-            return False
-        self._renewed_at = loop.time()
-        held = self._held
-        pump.hold()
-        quiet = await pump.quiesce(_QUIET)
-        if self._stopped or self._held is not held or not (quiet or window.excess > _FAR_TOO_MUCH):
-            pump.release()
-            return self._held is not held
-        text = "%s: bodies are so large that a prefetch of %d holds %.1f times max_bytes; it begins anew with fewer%s"
-        log.info(text, self._plan.where, window.size, window.excess, "" if quiet else ", and what runs comes again")
-        await self.reopen()
-        return True
+    def _warn_of_bytes(self) -> None:
+        self._warns_of_bytes = False
+        log.warning(
+            "%s: bodies are so large that its prefetch of %d can hold %.0f times max_bytes; this prefetch cannot "
+            "shrink, so set prefetch=%d if memory is short",
+            self._plan.where,
+            self._window.size,
+            self._window.excess,
+            self._window.fitting,
+        )
 
     def _take(self, limit: int, max_bytes: int) -> list[RabbitDelivery]:
         held, make = self._held, self._make
@@ -436,17 +452,23 @@ class RabbitSource(Source):
 
     def _look(self) -> None:
         loop = asyncio.get_running_loop()
-        self._watching = loop.call_later(self._settings.consumer_timeout / LOOKS, self._look)
+        self._watching = loop.call_later(self._timeout / LOOKS, self._look)
         if self._held is not None:
             shrinks = self._live and self._window.changes and not self._stopped
             self._held.look(loop.time(), shrinks)
 
-    def _mind_time(self, told: bool = False) -> None:
+    def _mind_time(self, told: float | None) -> None:
         """Note that the server has ended this channel or consumer. If the reason was its timeout, fewer messages may
-        wait in this process."""
+        wait in this process. `told`: the seconds of that timeout, if the server has named it as the reason."""
         now = asyncio.get_running_loop().time()
-        if told or (self._held is not None and self._held.is_late(now)):
+        if told is not None or (self._held is not None and self._held.is_late(now)):
             self._window.shrink()
+        if told and told < self._timeout and not self._window.changes and self._watching is not None:
+            text = "%s: the server's consumer_timeout is %g s; set the broker's option of that name, which is %g s"
+            log.warning(text, self._plan.where, told, self._timeout)
+            self._timeout = told
+            self._watching.cancel()
+            self._watching = asyncio.get_running_loop().call_later(told / LOOKS, self._look)
 
     # -- closing
 
@@ -460,8 +482,7 @@ class RabbitSource(Source):
         held = self._held
         if held is None:
             return
-        await held.consumer.rest()
-        held.tell(step_over=True)
+        await held.tell_all()
         try:
             async with asyncio.timeout_at(deadline):
                 await held.channel.flush()
@@ -532,11 +553,12 @@ class RabbitSource(Source):
 
     async def _leave(self) -> None:
         """Close the channel, which returns its unsettled deliveries."""
+        if self._abandoned is not None and not self._abandoned.done():
+            await asyncio.wait({self._abandoned})
         held = self._held
         if held is None:
             return
-        await held.consumer.rest()
-        held.tell(step_over=True)
+        await held.tell_all()
         self._forget_channel()
         self._drop(held.channel_id)
         try:

@@ -18,6 +18,7 @@ from .acknowledgements import DeliveryTags
 from .consumer import Consumer, Window
 from .consumer_timeout import ConsumerTimeout
 from .delivery import RabbitDelivery
+from .parking import Parking, can_park
 from .recovery import Recovery
 
 __all__ = ["UnsettledDeliveries"]
@@ -43,6 +44,8 @@ class UnsettledDeliveries:
         "_inbox",
         "_last",
         "_overdue",
+        "_parking",
+        "_parks",
         "_recovery",
         "_subscription",
         "_taken_back",
@@ -61,6 +64,7 @@ class UnsettledDeliveries:
     def __init__(
         self,
         channel: Channel,
+        server_version: tuple[int, ...],
         plan: Plan,
         window: Window,
         subscription: Subscription,
@@ -70,12 +74,16 @@ class UnsettledDeliveries:
     ) -> None:
         self.channel, self.channel_id = channel, channel.channel_id
         self.tags = DeliveryTags()
-        self.consumer = Consumer(channel, plan, window, last=self.last_tag, untold=self.tags.untold, go_on=go_on)
+        self.consumer = Consumer(
+            channel, plan, window, server_version, last=self.last_tag, untold=self.tags.untold, go_on=go_on
+        )
         self.settled = self.most_returns = 0
         self.told_at = float("-inf")
         self._window, self._subscription = window, subscription
         self._where, self._timeout = plan.where, timeout
-        self._overdue = ConsumerTimeout(plan.where, timeout)
+        self._parks = not window.changes and can_park(server_version)
+        self._parking: Parking | None = None
+        self._overdue = ConsumerTimeout(plan.where, timeout, self._parks)
         self._ended = False
         self._taken_back: list[int] = []  # tags that were taken out of the pump and not returned to the server yet
         self._recovery = recovery
@@ -87,6 +95,8 @@ class UnsettledDeliveries:
         """Note that the channel has ended."""
         self._ended = True
         self._inbox.clear()
+        if self._parking is not None:
+            self._parking.end()
         if self._gap_timer is not None:
             self._gap_timer.cancel()
             self._gap_timer = None
@@ -160,13 +170,23 @@ class UnsettledDeliveries:
         frames = tags.frames(step_over)
         if frames:
             self.told_at = asyncio.get_running_loop().time()
-            for tag, multiple in frames:
-                self.channel.ack(tag, multiple)
+            if self._parking is not None:
+                self._parking.acknowledge(frames)
+            else:
+                for tag, multiple in frames:
+                    self.channel.ack(tag, multiple)
             if consumer.paused:
                 consumer.occupied = False
                 consumer.resume()
         if self._gap_timer is None and tags.gap is not None:
             self._mind(tags.gap)
+
+    async def tell_all(self) -> None:
+        """Send the acknowledgements of all settled deliveries."""
+        await self.consumer.rest()
+        self.tell(step_over=True)
+        if self._parking is not None:
+            await self._parking.rest()
 
     def _mind(self, gap: int) -> None:
         self._gap_timer = asyncio.get_running_loop().call_later(_GAP, self._step_over, gap)
@@ -189,6 +209,8 @@ class UnsettledDeliveries:
         self._taken_back += [raw.tag for raw in self.take_out(wanted)]
         if self._recovery is not None:
             await self._recovery.notebook.store()  # otherwise the next process would read of a crash
+        if self._parking is not None:
+            return 0  # they return with the channel
         self.tell(step_over=True)
         given = self.tags.give_back(sorted(self._taken_back), self._last)
         self._taken_back.clear()
@@ -199,8 +221,12 @@ class UnsettledDeliveries:
         return len(given)
 
     def look(self, now: float, shrinks: bool) -> None:
-        """Warn about deliveries that take long. `shrinks`: return messages that have not begun. `now`: loop time."""
+        """Warn about late deliveries, and park them. `shrinks`: return those that have not begun. `now`: loop time."""
         self._overdue.look(now, self.tags.oldest(), self.last_tag())
+        if self._parks and self._parking is None and self.is_late(now):
+            self._parking = Parking(self.channel)
+        if self._parking is not None:
+            self._parking.look(self.is_late(now), self.last_tag())
         if shrinks and not self.consumer.busy and self._waits_too_long(now):
             self.consumer.shrink(self._give_back_late)
 

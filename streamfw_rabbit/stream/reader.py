@@ -184,6 +184,7 @@ class Reader:
         await channel.qos(self._prefetch)
         arguments: dict[str, FieldValue] = {OFFSET: at}
         await channel.consume(self._stream, self._tag, arguments=arguments)
+        await channel.forbid_restart()
         self._raise_if_ended()
         self._flows = True
 

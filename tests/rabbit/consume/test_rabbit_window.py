@@ -103,14 +103,14 @@ def test_what_cannot_be_changed_now_is_left_for_a_while() -> None:
         ({"workers": 2, "batch": 50}, 100, 100),
         ({"workers": 5, "prefetch": 3}, 3, 3),
         ({"source": RabbitQueue("q", prefetch=700)}, 700, 1),
-        ({"ordered_by": "key"}, 512, 128),
+        ({"ordered_by": "key"}, 512, 512),
         ({"ordered_by": "key", "workers": 600}, 600, 600),
-        ({"ordered_by": "key", "max_bytes": 1000}, 100, 25),
-        ({"ordered_by": "key", "source": RabbitQueue("q", prefetch=700)}, 700, 175),
-        ({"source": RabbitQueue("q", exclusive_consumer=True)}, 100, 25),
-        ({"source": RabbitQueue("q", single_active=True)}, 512, 128),
-        ({"source": RabbitQueue("q", type="classic", auto_delete=True)}, 100, 25),
-        ({"source": RabbitQueue("q", prefetch=65535), "ordered_by": "key"}, 65535, 16383),
+        ({"ordered_by": "key", "max_bytes": 1000}, 100, 100),
+        ({"ordered_by": "key", "source": RabbitQueue("q", prefetch=700)}, 700, 700),
+        ({"source": RabbitQueue("q", exclusive_consumer=True)}, 100, 100),
+        ({"source": RabbitQueue("q", single_active=True)}, 512, 512),
+        ({"source": RabbitQueue("q", type="classic", auto_delete=True)}, 100, 100),
+        ({"source": RabbitQueue("q", prefetch=65535), "ordered_by": "key"}, 65535, 65535),
     ],
 )
 def test_what_it_begins_with_and_what_is_left_when_messages_wait_too_long(
@@ -148,27 +148,6 @@ def test_large_bodies_bound_it() -> None:
         w.saw(100)
     w.size = 2
     assert grown(w, 1e6, 200.0)[-1] == 1000
-
-
-def test_an_order_begins_anew_with_as_many_as_fit() -> None:
-    w = window(ordered_by="key", max_bytes=1_000_000)
-    w.begin()
-    assert (w.size, w.excess) == (100, 0)
-    w.saw(50_000)
-    assert w.excess == 5
-    w.begin()
-    assert (w.size, w.excess) == (20, 0)
-    for _ in range(100):
-        w.saw(10**9)
-    w.begin()
-    assert (w.size, w.excess) == (2, 0), "fewer than two cannot be"
-    for _ in range(400):
-        w.saw(10)
-    w.begin()
-    assert w.size == 100
-    w.shrink()
-    w.begin()
-    assert w.size == 25, "its time is not a matter of bytes"
 
 
 @pytest.mark.parametrize(
@@ -276,8 +255,8 @@ async def test_a_change_meets_the_end(connection: RabbitConnection, other: Raw) 
         await other.left(f"{name}.shop", 300 - taken)
 
 
-async def test_an_order_of_large_bodies_begins_anew_with_fewer(
-    rabbit: Rabbit, transport: TransportName, other: Raw
+async def test_an_order_of_large_bodies_keeps_its_prefetch_and_warns(
+    rabbit: Rabbit, transport: TransportName, other: Raw, caplog: pytest.LogCaptureFixture
 ) -> None:
     name, prefetches = new_name(), list[float]()
     handled: list[int] = []
@@ -297,8 +276,9 @@ async def test_an_order_of_large_bodies_begins_anew_with_fewer(
             await app.publish(name, f"{number:10000}", key="large")
         await eventually(lambda: len(handled) >= 220)
         assert app.health().ok
-    assert handled == list(range(220)), "each once, in order: what was at work had ended before"
-    assert 2 <= prefetches[-1] <= 80
+    assert handled == list(range(220)), "each once, in order"
+    assert set(prefetches) == {100}
+    assert caplog.text.count("times max_bytes") == 1
     await other.left(f"{name}.shop", 0)
 
 

@@ -1,0 +1,214 @@
+"""An order holds when the server's timeout passes, a connection is lost, or another process continues."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from typing import Any, Literal
+
+import pytest
+
+from streamfw import App, Backoff, Batch, Retry, subscriber
+from streamfw_rabbit import MemoryOffsets, RabbitBroker, RabbitQueue, Stream
+from tests.helpers import eventually, pumps_of
+from tests.rabbit.rabbit_broker_kit import new_name, raw
+from tests.rabbit.rabbit_kit import TransportName
+from tests.services.proxy import Proxy
+from tests.services.rabbit import OwnRabbit, Rabbit
+
+Kind = Literal["quorum", "classic"]
+Handle = Callable[[list[int]], Awaitable[None]]
+FORMS = pytest.mark.parametrize(
+    ("kind", "batch", "transport"),
+    [
+        ("quorum", False, "fast"),
+        pytest.param("quorum", True, "aiormq", marks=pytest.mark.soak),
+        pytest.param("classic", False, "aiormq", marks=pytest.mark.soak),
+        pytest.param("classic", True, "fast", marks=pytest.mark.soak),
+    ],
+)
+TIMEOUT = 1.0
+
+
+def app_of(queue: RabbitQueue, handle: Handle, broker: RabbitBroker, batch: bool = False, **options: Any) -> App:
+    async def one(number: int) -> None:
+        await handle([number])
+
+    async def many(numbers: list[int]) -> None:
+        await handle(numbers)
+
+    declared = subscriber(queue, ordered_by="key", workers=4, batch=Batch(5, wait=0) if batch else None, **options)
+    return App(declared(many if batch else one), brokers={"default": broker})
+
+
+def shorten_the_timeout(server: Rabbit) -> None:
+    server.evaluate(
+        "application:set_env(rabbit, channel_tick_interval, 100),"
+        f"application:set_env(rabbit, consumer_timeout, {TIMEOUT * 1000:.0f})"
+    )
+
+
+def gauge(app: App, name: str) -> float:
+    return pumps_of(app)[0].source.gauges()[name]
+
+
+def reopened(app: App) -> int:
+    return pumps_of(app)[0].counters.reopened
+
+
+@FORMS
+async def test_a_key_fails_for_longer_than_the_servers_timeout(
+    own_rabbit: OwnRabbit, kind: Kind, batch: bool, transport: TransportName, caplog: pytest.LogCaptureFixture
+) -> None:
+    """With default options. The first timeout tells the real value, and no delivery is counted after it."""
+    shorten_the_timeout(own_rabbit.facts)
+    queue, fails, failures = RabbitQueue(new_name(), type=kind), True, 0
+    handled: list[int] = []
+
+    async def handle(numbers: list[int]) -> None:
+        nonlocal failures
+        if fails and 0 in numbers:
+            failures += 1
+            raise Retry(after=0.1)
+        handled.extend(numbers)
+
+    app = app_of(queue, handle, RabbitBroker(own_rabbit.facts.url, transport=transport), batch)
+    async with app.running():
+        await app.publish_many(queue.name, range(300), key_of=lambda _: "hot")
+        await eventually(lambda: reopened(app))
+        for round_ in range(1, 4):
+            until = failures + TIMEOUT / 0.1
+            await eventually(lambda until=until: failures > until)
+            await app.publish(queue.name, -round_, key="other")
+            await eventually(lambda round_=round_: -round_ in handled)
+        assert gauge(app, "prefetch") == 512
+        fails = False
+        await eventually(lambda: len(set(handled)) == 303)
+        timeouts = reopened(app)
+    assert list(dict.fromkeys(handled)) == [-1, -2, -3, *range(300)]
+    assert timeouts <= 2, "the server may look between a rollback and the parking"
+    assert "the server's consumer_timeout is 1 s" in caplog.text
+    async with raw(own_rabbit.facts) as other:
+        await other.left(queue.name, 0)
+
+
+@FORMS
+async def test_slow_handlers_outlast_the_servers_timeout_and_a_deploy(
+    own_rabbit: OwnRabbit, kind: Kind, batch: bool, transport: TransportName
+) -> None:
+    """What was parked and not handled goes to the next process, and nothing else."""
+    shorten_the_timeout(own_rabbit.facts)
+    queue, running = RabbitQueue(new_name(), type=kind), 0
+    ended: list[tuple[int, str]] = []
+    overlaps: list[int] = []
+    slow = asyncio.Event()
+
+    def new_app(process: str) -> App:
+        async def handle(numbers: list[int]) -> None:
+            nonlocal running
+            overlaps.extend(numbers if running else ())
+            running += 1
+            if {0, 20} & set(numbers):
+                if 20 in numbers:
+                    slow.set()
+                await asyncio.sleep(1.5 * TIMEOUT)
+            running -= 1
+            ended.extend((number, process) for number in numbers)
+
+        broker = RabbitBroker(own_rabbit.facts.url, transport=transport, consumer_timeout=TIMEOUT)
+        return app_of(queue, handle, broker, batch, backoff=Backoff(first=0.1, max=0.1))
+
+    async with AsyncExitStack() as later:
+        async with new_app("old").running() as old:
+            await later.enter_async_context(new_app("new").running())
+            await old.publish_many(queue.name, range(300), key_of=lambda _: "hot")
+            await slow.wait()
+        await eventually(lambda: len(ended) >= 300)
+    assert ([number for number, _ in ended], overlaps) == (list(range(300)), [])
+    assert (ended[20], ended[-1]) == ((20, "old"), (299, "new"))
+
+
+@FORMS
+@pytest.mark.parametrize("fault", ["cut", pytest.param("black_hole", marks=pytest.mark.soak)])
+async def test_a_handler_is_cancelled_before_another_process_has_its_key(
+    rabbit: Rabbit, kind: Kind, batch: bool, transport: TransportName, fault: str
+) -> None:
+    queue = RabbitQueue(new_name(), type=kind)
+    events: list[str] = []
+    handled: list[int] = []
+
+    async def hangs(numbers: list[int]) -> None:
+        events.append("old begins")
+        try:
+            await asyncio.Event().wait()
+        finally:
+            events.append("old ends")
+
+    async def works(numbers: list[int]) -> None:
+        events.append("new begins")
+        handled.extend(numbers)
+
+    async with Proxy.to_tcp(rabbit.host, rabbit.port) as proxy:
+        broker = RabbitBroker(rabbit.at(proxy.host, proxy.port).url, transport=transport, heartbeat=2)
+        old = app_of(queue, hangs, broker, batch, attempts=1)
+        new = app_of(queue, works, RabbitBroker(rabbit.url, transport=transport), batch, attempts=1)
+        async with old.running(), new.running():
+            await new.publish_many(queue.name, range(20), key_of=lambda _: "hot")
+            await eventually(lambda: events)
+            getattr(proxy, fault)()
+            await eventually(lambda: len(handled) == 20, 60.0)
+            proxy.cut()
+            proxy.resume()
+            assert (events[:3], handled) == (["old begins", "old ends", "new begins"], list(range(20)))
+
+
+async def test_a_process_with_a_smaller_prefetch_takes_the_larger_one(rabbit: Rabbit) -> None:
+    """It would take a part of the returned messages, and return them behind the others."""
+    queue = RabbitQueue(new_name())
+    handled: list[int] = []
+
+    async def waits(numbers: list[int]) -> None:
+        raise Retry(after=0.1)
+
+    async def works(numbers: list[int]) -> None:
+        handled.extend(numbers)
+
+    async with app_of(queue, waits, RabbitBroker(rabbit.url)).running() as large:
+        await large.publish_many(queue.name, range(300), key_of=lambda _: "hot")
+        await eventually(lambda: gauge(large, "open") == 300)
+    async with app_of(queue, waits, RabbitBroker(rabbit.url), prefetch=10).running() as small:
+        assert gauge(small, "prefetch") == 512
+    async with app_of(queue, works, RabbitBroker(rabbit.url)).running():
+        await eventually(lambda: len(handled) == 300)
+    assert handled == list(range(300))
+
+
+@pytest.mark.parametrize(("kind", "ordered_by"), [("quorum", None), ("quorum", "key"), ("classic", None), (None, None)])
+async def test_a_queue_is_back_before_its_channel_hears_of_the_deletion(
+    own_rabbit: OwnRabbit, kind: Kind | None, ordered_by: Literal["key"] | None
+) -> None:
+    """The server would start the consumer again without telling it, and then discard its deliveries."""
+    server, name = own_rabbit.facts, new_name()
+    handled: list[int] = []
+
+    source = Stream(name, offset="first", store=MemoryOffsets()) if kind is None else RabbitQueue(name, type=kind)
+
+    @subscriber(source, ordered_by=ordered_by)
+    async def handle(number: int) -> None:
+        handled.append(number)
+
+    async with App(handle, brokers={"default": RabbitBroker(server.url)}).running() as app:
+        await asyncio.to_thread(
+            server.evaluate,
+            f'Name = rabbit_misc:r(<<"/">>, queue, <<"{name}">>), {{ok, Q}} = rabbit_amqqueue:lookup(Name),'
+            "Channels = rabbit_channel:list(),"
+            "[sys:suspend(Channel) || Channel <- Channels],"
+            '{ok, _} = rabbit_amqqueue:delete(Q, false, false, <<"tests">>),'
+            '{new, _} = rabbit_amqqueue:declare(Name, true, false, amqqueue:get_arguments(Q), none, <<"tests">>),'
+            "[sys:resume(Channel) || Channel <- Channels]",
+        )
+        await eventually(lambda: reopened(app))
+        await app.publish_many(name, range(20), key_of=lambda _: "hot")
+        await eventually(lambda: len(handled) == 20)
+    assert handled == list(range(20))
