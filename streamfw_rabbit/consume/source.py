@@ -106,7 +106,7 @@ class RabbitSource(Source):
                 worn=self._worn if source.type == "quorum" else None,
                 exclusive="x-single-active-consumer" in plan.arguments,
                 commit=self.commit_finished,
-                resume=self._resume,
+                renew=self._publish_again if subscription.ordered_by is None else None,
             )
         self._congestion = Congestion(
             subscription, plan, self._window, consuming, notebook, give_back=self._give_back, wake=self._wake
@@ -529,7 +529,11 @@ class RabbitSource(Source):
 
         unread = [self._make(raw, held.channel_id) for raw in held.take_out(is_worn)]
         for delivery in (*held.take_unbegun(lambda delivery: is_worn(delivery.raw)), *unread):
-            self._again.start(delivery, 1.0, delivery.attempt)
+            self._publish_again(delivery)
+
+    def _publish_again(self, delivery: RabbitDelivery) -> None:
+        assert self._again is not None
+        self._again.start(delivery, 1.0, delivery.attempt)
 
     async def close(self) -> None:
         """See `Source.close`."""
