@@ -23,6 +23,7 @@ __all__ = ["connections_needed", "pool_mistakes", "room_warnings", "subscription
 LONGEST_NAME: Final = 2680  # an entry of a btree index has at most 2,704 bytes (a third of a page) with its header
 QUICK, SLOW = 3, 2  # shared sessions for short statements, and for slow work
 SHARED: Final = QUICK + SLOW + 3  # with those for publishing, listening and renewing
+FEW: Final = 3  # in the place of those, for an app without handlers
 # The limit that leaves the fewest connections: their number, the limit, its kind, and its role or database. Those of a
 # role and a database do not hold for superusers. `reserved_connections` is new in PostgreSQL 16. `backend_type` is null
 # for the sessions of other roles.
@@ -70,10 +71,11 @@ def _locked_claims(subscription: Subscription, settings: Settings) -> int:
 
 
 async def room_warnings(
-    role: DedicatedConnection, subscriptions: Sequence[Subscription], settings: Settings
+    role: DedicatedConnection, subscriptions: Sequence[Subscription], settings: Settings, few: bool = False
 ) -> list[str]:
-    """Warn if the server, the role or the database has too few free connections. Raises `BrokerError`."""
-    needed = connections_needed(subscriptions, settings)
+    """Warn if the server, the role or the database has too few free connections. `few`: the app has no handlers.
+    Raises `BrokerError`."""
+    needed = connections_needed(subscriptions, settings) - (SHARED - FEW if few else 0)
     free, most, kind, name = await role.row(_ROOM)
     if needed - 1 <= free:  # this connection is already open
         return []

@@ -13,13 +13,13 @@ from typing import Final
 from streamfw.broker import Connection, UnitOfWork
 from streamfw.brokerkit.combining import Combined
 from streamfw.errors import BrokerError, NotRunning, OutcomeUnknown, Rejected
+from streamfw.few_connections import own_transaction
 from streamfw.message import JOB, Outgoing, Placed
 from streamfw.outbox.outbox import Outbox, OutboxUnit
 from streamfw.outcome import ACK
 from streamfw.publishing.path import PublishPath
 from streamfw.store.caller_unit import CallerUnit
 from streamfw.store.jobs import JobStore, Record, Records
-from streamfw.store.transactions import Transactions
 from streamfw.unit_of_work import CURRENT_STEPS, CURRENT_UNIT, Steps, after_commit
 
 from .keys import key_of, unique_tag
@@ -126,7 +126,7 @@ class Sender:
             return
         steps, committed = Steps(), False
         try:
-            async with Transactions.of(self.connection).transaction() as unit:
+            async with own_transaction(self.connection) as unit:
                 token, steps_token = CURRENT_UNIT.set(unit), CURRENT_STEPS.set(steps)
                 try:
                     yield JobStore.of(self.connection).jobs(unit)

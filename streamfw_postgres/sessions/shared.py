@@ -57,6 +57,12 @@ class SessionPool:
         self._trimming: asyncio.TimerHandle | None = None
         self._closed = False
 
+    def share_one_session(self, *others: SessionPool) -> None:
+        """Let this pool and `others` have one session together. None of them has been used yet."""
+        turns = asyncio.Semaphore(1)
+        for pool in (self, *others):
+            pool._size, pool._turns, pool._idle, pool.settings = 1, turns, self._idle, self.settings
+
     def own(self, timeout: float) -> dict[str, str]:
         """Return the settings for statements that have `timeout` seconds each."""
         settings = own_settings(timeout)
