@@ -212,7 +212,12 @@ class TooLarge(Rejected):
 
 class Blocked(PublishError):
     """The broker accepts no messages at present, because of an alarm or a full queue. The message was not stored. If
-    the name leads to several queues and one is full, the others may have it."""
+    the name leads to several queues and one is full, the others may have it.
+
+    `of_queue`: only a queue of this name is the reason, so the broker may accept other names.
+    """
+
+    of_queue = False
 
 
 class Unavailable(PublishError):

@@ -23,7 +23,7 @@ from .errors import (
     StreamError,
     Unavailable,
 )
-from .failures.publishes import never_succeeds
+from .failures.publishes import lacks_right, never_succeeds
 from .failures.tracebacks import place_of, summary_of, traceback_of
 from .message import ERROR_PLACE, TRACEBACK, Message
 from .util.printable import error_text, one_line
@@ -291,6 +291,8 @@ class Policy:
                 if outcome.after is not None:
                     return outcome
                 return Retry(self._backoff.pause(message.attempt), counted=outcome.counted)
+            if error is not None and lacks_right(error):
+                return self._uncounted_retry(message)
             outcome = dead_letter(error) if error else DeadLetter(f"attempt {message.attempt} asked for another")
         if isinstance(outcome, DeadLetter) and not self._dead_letter:
             return Drop(outcome.reason)

@@ -75,7 +75,7 @@ def translated(error: BaseException, what: str) -> BrokerError:
         return error
     if refusal := refusal_in(error):
         refused = BrokerRefused(f"Kafka: {what}: {refusal}")
-        refused.of_rights = isinstance(error, kafka.TopicAuthorizationFailedError)
+        refused.of_rights = _hint(error) == _RIGHT
         return refused
     return BrokerUnavailable(f"Kafka: {what}: {_said(error)}")
 

@@ -106,10 +106,12 @@ async def _place(session: Session, table: QueueTable, current: str) -> Sequence[
             if engine != "InnoDB":
                 _refuse(table, [f"its engine {engine} has no row locks: run `alter table .. engine=InnoDB`"])
             return place
-    raise BrokerRefused(
+    missing = BrokerRefused(
         f"MySQL: there is no table {table.table!r} in {current!r}: check its spelling and case and the user's rights, "
         "or write 'database.table'"
     )
+    missing.of_rights = True  # the server hides a table from a user without rights on it
+    raise missing
 
 
 def _of_columns(layout: OwnLayout, in_utc: bool) -> Iterator[str]:

@@ -24,6 +24,7 @@ from streamfw.change import Operation
 from streamfw.component import Component, RunningApp
 from streamfw.declaration import Batch
 from streamfw.errors import Blocked, BrokerError, PublishError, Rejected, TooLarge
+from streamfw.failures.publishes import is_final
 from streamfw.message import TOMBSTONE, Message, Outgoing
 from streamfw.outcome import Backoff, DeadLetter, Outcome, Retry
 
@@ -265,10 +266,11 @@ async def create_missing(app: App) -> list[str]:
 
 
 def _judged(message: Outgoing, error: PublishError | None, relation: Relation) -> PublishError | None:
-    """Return `Blocked` for a refusal of the destination, such as a missing right, which would make dead letters of the
-    whole table. Its messages differ only in size, and in the key that a truncation lacks."""
+    """Return `Blocked` for a rejection that is not final, or that would make dead letters of the whole table. Its
+    messages differ only in size, and in the key that a truncation lacks."""
     by_server = isinstance(error, Rejected) and isinstance(error.__cause__, BrokerError)
-    if by_server and not isinstance(error, TooLarge) and (message.key is not None or not relation.key):
+    of_table = by_server and not isinstance(error, TooLarge) and (message.key is not None or not relation.key)
+    if of_table or (isinstance(error, Rejected) and not is_final(error)):
         return Blocked(str(error))
     return error
 

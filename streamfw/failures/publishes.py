@@ -1,14 +1,33 @@
-"""Tells the failed publishes of a handler that a retry can help from those that it cannot."""
+"""Tells the failed publishes that a retry can help from those that it cannot, for handlers, relays and capture."""
 
 from __future__ import annotations
 
-from streamfw.errors import BrokerError, Duplicate, Rejected, Unsupported
+from streamfw.errors import BrokerError, Duplicate, PublishError, Rejected, Unsupported
 
-__all__ = ["TransactionFailed", "never_succeeds"]
+__all__ = ["TransactionFailed", "caused", "is_final", "lacks_right", "never_succeeds"]
 
 
 class TransactionFailed(Rejected):
     """The handler's transaction had failed before this publish. The next attempt has a new one."""
+
+
+def caused(error: PublishError, cause: BrokerError) -> PublishError:
+    """Return an answer with its cause, which tells whether a right is missing."""
+    error.__cause__ = cause
+    return error
+
+
+def lacks_right(error: BaseException) -> bool:
+    """Return whether a publish failed because the login lacks a right."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(lacks_right, error.exceptions))
+    return isinstance(error, PublishError) and isinstance(error.__cause__, BrokerError) and error.__cause__.of_rights
+
+
+def is_final(error: BaseException) -> bool:
+    """Return whether the message itself is at fault, so that it may become a dead letter. A right may be granted, and
+    the server of a codec may come back."""
+    return isinstance(error, Rejected) and not lacks_right(error) and not isinstance(error.__cause__, OSError)
 
 
 def never_succeeds(error: BaseException) -> bool:
@@ -17,6 +36,4 @@ def never_succeeds(error: BaseException) -> bool:
         return any(map(never_succeeds, error.exceptions))
     if not isinstance(error, Rejected):
         return isinstance(error, Unsupported)
-    cause = error.__cause__  # a right may be granted, and the server of a codec may come back
-    may_pass = isinstance(cause, OSError) or (isinstance(cause, BrokerError) and cause.of_rights)
-    return error.was_returned or not (may_pass or isinstance(error, Duplicate | TransactionFailed))
+    return is_final(error) and (error.was_returned or not isinstance(error, Duplicate | TransactionFailed))

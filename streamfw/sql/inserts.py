@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Final, TypeAlias
 
 from streamfw.errors import BrokerRefused, PublishError, Rejected
+from streamfw.failures.publishes import caused
 from streamfw.message import Outgoing
 from streamfw.tables.options import QueueTable
 from streamfw.tables.publishing import rejected
@@ -49,7 +50,7 @@ class Inserts:
         except BrokerRefused as error:
             if error.transient:
                 raise
-            return [rejected(table, one, str(error)) for one in messages]
+            return [caused(rejected(table, one, str(error)), error) for one in messages]
         now, answers = await session.now(), list[PublishError | None]()
         for message in messages:
             if (answer := refusal(message)) is None and (answer := await _insert(session, layout, message, now)):

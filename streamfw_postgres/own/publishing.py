@@ -10,6 +10,7 @@ import asyncpg
 
 from streamfw.brokerkit.combining import Combined
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, PublishError, Unavailable
+from streamfw.failures.publishes import caused
 from streamfw.message import Outgoing
 from streamfw.tables import QueueTable
 from streamfw.tables.publishing import rejected
@@ -48,7 +49,7 @@ class TablePublisher:
         except BrokerClosed:
             raise
         except BrokerError as error:
-            return [Unavailable(str(error), name=one.name, message_id=one.message_id) for one in messages]
+            return [caused(Unavailable(str(error), name=m.name, message_id=m.message_id), error) for m in messages]
         failed: dict[int, BrokerError] = {}
         for run in insert.runs(rows):
             if outage := next((error for error in failed.values() if error.transient and not _of_a_row(error)), None):

@@ -265,11 +265,14 @@ class RabbitPublisher:
             return failure(Unroutable, message, f"no queue takes it, and nothing is kept for later ({answer.text})")
         if answer is NACKED:
             text = "the server did not take it: a queue is full, or has no leader (other queues may have it)"
-            return failure(Blocked, message, text)
+            blocked = Blocked(text, name=message.name, message_id=message.message_id)
+            blocked.of_queue = True
+            return blocked
         if isinstance(answer, Closed):
-            if answer.kind == "local" and (silent := self._routes.get(message.name)) is not None:
-                silent.silent = True
-            if is_refused(answer, exchange, key):
+            is_forbidden = is_refused(answer, exchange, key)
+            if (answer.kind == "local" or is_forbidden) and (silent := self._routes.get(message.name)) is not None:
+                silent.silent = True  # its next tries do not close the channel of other names
+            if is_forbidden:
                 route = None if exchange else self._routes.get(message.name)
                 first = f"{route.refusal}; as a queue: " if route and route.refusal else ""
                 return refused(message, f"{first}{answer}")
