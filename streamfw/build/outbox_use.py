@@ -74,7 +74,11 @@ class OutboxUse:
     def components(self) -> list[Component]:
         """Return what reports the messages for a former default broker, if no relay does."""
         store = self.brokers["default"] if self._store.name == "default" and not self._takes_over else None
-        return [Leftovers()] if store is not None and store.offers(RelayStore) and store.offers(SqlStore) else []
+        return (
+            [Leftovers(self._origins["default"].app)]
+            if store is not None and store.offers(RelayStore) and store.offers(SqlStore)
+            else []
+        )
 
     def _waiting_for(self, name: str, outbox: Outbox) -> Waiting:
         origin, queue, routes = self._origins[name], queue_of(name), routes_of(self.brokers[name])

@@ -2,32 +2,54 @@
 
 from __future__ import annotations
 
-import logging
-from contextlib import suppress
-
-from streamfw.administration import Administration
-from streamfw.broker import Subscription
+from streamfw.broker import Health
+from streamfw.brokerkit.signal import Signal
 from streamfw.component import Component, RunningApp
 from streamfw.errors import BrokerError
 
-from .outbox import origin_of, queue_of
-from .relay_registry import RelayStore
-from .sharing import GROUP
+from .outbox import queue_of
+from .relay_registry import KnownRelay
+from .sharing import Sharing
 
 __all__ = ["Leftovers"]
 
+LOOK_EVERY = 15.0  # seconds
+
 
 class Leftovers(Component):
-    """Warns at the start. Such an app has no relay that would notice them."""
+    """Such an app has no relay that would notice them. The last relay of its former deployment may end at any time."""
 
     name = "outbox"
 
+    def __init__(self, app: str) -> None:
+        self._app, self._stopped = app, Signal()
+        self._sharing: Sharing | None = None
+
     async def begin(self, app: RunningApp) -> None:
         """See `Component.begin`."""
-        store, common = app.connection("default"), queue_of("default")
-        with suppress(BrokerError):  # a role that may only publish cannot look
-            relays, filled = await RelayStore.of(store).relays().look(common)
-            for queue in [common, *filled] if relays and not any(one.alive for one in relays) else ():
-                rows = await Administration.of(store).peek(Subscription(queue, GROUP), 1)
-                for origin in filter(None, map(origin_of, rows)):
-                    logging.getLogger("streamfw").warning("%s", origin.advice("Outbox"))
+        self._sharing = Sharing(app.connection("default"), queue_of("default"), KnownRelay(self._app, "", alive=False))
+        await self._look()
+
+    async def run(self) -> None:
+        """See `Component.run`."""
+        while self._sharing is not None and not self.stopping:
+            await self._stopped.wait_for(LOOK_EVERY)
+            if not self.stopping:
+                await self._look()
+
+    async def _look(self) -> None:
+        assert self._sharing is not None
+        try:
+            await self._sharing.adopt()
+        except BrokerError as error:
+            if not error.transient:  # a role that may only publish cannot look
+                self._sharing = None
+
+    def stop(self) -> None:
+        """See `Component.stop`."""
+        self._stopped.set()
+
+    def health(self) -> Health:
+        """Unhealthy while rows that may be of this app have no relay."""
+        stranded = None if self._sharing is None else self._sharing.stranded
+        return Health(stranded is None, stranded or "")

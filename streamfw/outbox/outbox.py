@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
@@ -21,7 +22,7 @@ import msgspec
 
 from streamfw.broker import Connection, UnitOfWork
 from streamfw.errors import PublishError, Rejected, Unsupported
-from streamfw.message import NO_HEADERS, TOMBSTONE, Headers, Message, Outgoing, Unique
+from streamfw.message import DUE, NO_HEADERS, TOMBSTONE, Headers, Message, Outgoing, Unique, with_due
 from streamfw.outcome import Backoff, Outcome
 from streamfw.store.naming import APP_STORE
 
@@ -31,11 +32,25 @@ from .store import Emitting
 if TYPE_CHECKING:
     from .waiting import Waiting
 
-__all__ = ["SORTED", "Outbox", "OutboxUnit", "origin_of", "published_at", "queue_of", "restored", "row_of", "waits"]
+__all__ = [
+    "LATE",
+    "SORTED",
+    "Outbox",
+    "OutboxUnit",
+    "aged",
+    "name_of",
+    "origin_of",
+    "published_at",
+    "queue_of",
+    "restored",
+    "row_of",
+    "waits",
+]
 
 _NAME: Final = "streamfw-outbox-name"
 _MORE: Final = "streamfw-outbox-options"
 SORTED: Final = "streamfw-outbox-sorted"  # see `sharing`
+LATE: Final = 5.0  # seconds in the outbox, after which a message takes its age along
 Forward = Callable[..., Awaitable[Sequence[PublishError | None]]]
 
 
@@ -102,6 +117,21 @@ def origin_of(row: Message) -> Origin | None:
 def published_at(row: Message | Outgoing) -> float:
     """Return the time from which the delay of a row's message runs."""
     return _options(row.headers.raw(_MORE)).at or (row.timestamp if isinstance(row, Message) else 0.0)
+
+
+def name_of(row: Message) -> str:
+    """Return the name of a row's message. Empty for a malformed row."""
+    return (row.headers.raw(_NAME) or b"").decode(errors="replace")
+
+
+def aged(headers: Headers, row: Message, now: float) -> Headers:
+    """Return `headers` with the time of a row that has waited long, so that its message keeps its age."""
+    if not 0 < row.timestamp < now - LATE or DUE in headers:
+        return headers
+    with suppress(msgspec.DecodeError):
+        if not _options(row.headers.raw(_MORE)).delay:
+            return with_due(headers, row.timestamp - now)
+    return headers
 
 
 def waits(row: Outgoing) -> bool:

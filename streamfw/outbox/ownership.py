@@ -33,6 +33,10 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
     group: str = "relay"
     relays: bool = True
 
+    def may_be(self, app: str) -> bool:
+        """Return whether this may be an earlier deployment of `app`, which may have had no name then."""
+        return self.app in (app, UNNAMED)
+
     def advice(self, part: str) -> str:
         """Return the report of messages that no running app sends."""
         place = repr(self.target) if self.target else "a broker that it does not configure"

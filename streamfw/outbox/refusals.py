@@ -9,7 +9,7 @@ from typing import Final
 
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import PublishError
-from streamfw.message import Outgoing
+from streamfw.message import Message, Outgoing
 
 __all__ = ["Refusals"]
 
@@ -26,7 +26,9 @@ class Refusals:
         self._refused: dict[tuple[str, str], float] = {}  # with the time by which the next try is over
         self._until = self._moved = 0.0
 
-    def note(self, messages: Sequence[Outgoing], answers: Sequence[PublishError | None], pause: float) -> None:
+    def note(
+        self, messages: Sequence[Message | Outgoing], answers: Sequence[PublishError | None], pause: float
+    ) -> None:
         """Record a broker's answers. Refused messages are tried again within `pause` seconds."""
         now = time.monotonic()
         if now > self._until or None in answers:

@@ -6,6 +6,7 @@ that the broker has accepted. If it dies in between, they are published again, w
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -19,14 +20,16 @@ from streamfw.brokerkit.signal import Signal
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import Component, RunningApp, UsingSubscriber
 from streamfw.declaration import Batch, Declaration
-from streamfw.errors import ArgumentError, BrokerError, Rejected, Unroutable
-from streamfw.message import DUE, Headers, Message, Outgoing, with_due
+from streamfw.errors import ArgumentError, BrokerError, PublishError, Unroutable
+from streamfw.failures.publishes import is_final
+from streamfw.message import Headers, Message, Outgoing
 from streamfw.middleware import Next
 from streamfw.outcome import DeadLetter, Outcome, Retry
 from streamfw.util.clock import wall_time
 
 from .delays import Delays
-from .outbox import Forward, Outbox, queue_of, restored
+from .held import Answer, Held, is_left, is_of_name
+from .outbox import LATE, Forward, Outbox, aged, queue_of, restored
 from .ownership import Origin, spelt
 from .refusals import Refusals
 from .relay_registry import KnownRelay, RelayStore
@@ -37,7 +40,6 @@ __all__ = ["Relay"]
 
 logger = logging.getLogger("streamfw")
 LOOK_EVERY = 3.0  # seconds between two looks for rows without a relay
-_LATE = 5.0  # seconds in the outbox, after which a message takes its age along
 Outcomes = list[Outcome | None]
 
 
@@ -51,11 +53,12 @@ class Relay(Component):
         self._delays = Delays(partial(forward, broker=broker, ordered=True))
         self._origin = origin if store.offers(RelayStore) else None
         self._queue, self._group = queue_of(broker), outbox.group
-        self._refusals = Refusals(f"relaying the outbox to broker {broker!r}")
-        self._looking = Trouble(logger, f"looking at the relays of {self._queue!r}")
+        self._task = f"relaying the outbox to broker {broker!r}"
+        self._refusals = Refusals(self._task)
         self._sorting = Trouble(logger, f"sorting the messages of {self._queue!r}")
         self._retried_by = 0.0  # when the batch that failed last has had its next try
         self._sharing: Sharing | None = None
+        self._held: Held | None = None
         self._stopped = Signal()
 
     def subscribers(self) -> list[Declaration]:
@@ -104,21 +107,29 @@ class Relay(Component):
             me = KnownRelay(origin.app, origin.target, spelt(self._outbox.aliases), self._group, self._outbox.emit)
             sharing = Sharing(app.connection(self._outbox.store), self._queue, me)
             await sharing.announce()
+            rows = sharing.registry.held()
             self._sharing = sharing
+            self._held = None if rows is None else Held(self._outbox, sharing, rows, self._send, self._task)
 
     async def run(self) -> None:
-        """Stay known to the other relays, and look for rows without one."""
-        if (sharing := self._sharing) is None:
-            return
+        """Stay known to the other relays, look for rows without one, and send held rows."""
+        async with asyncio.TaskGroup() as tasks:
+            if self._held is not None:
+                tasks.create_task(self._held.run(LOOK_EVERY))
+            if self._sharing is not None:
+                await self._look_after(self._sharing)
+
+    async def _look_after(self, sharing: Sharing) -> None:
         while not self.stopping:
             try:
                 await sharing.announce()
-                await sharing.adopt()
-                if self._looking.text or time.monotonic() > self._retried_by:
+                if (await sharing.adopt()).held and self._held is not None:
+                    self._held.wake()
+                if time.monotonic() > self._retried_by:
                     self._sorting.worked()  # the store is back, or another process has taken that batch
-                self._looking.worked()
             except BrokerError as error:
-                self._looking.failed(error)
+                self._sorting.failed(error)
+                self._retried_by = 0.0
             if not self.stopping:
                 await self._stopped.wait_for(LOOK_EVERY)
         with suppress(BrokerError):  # then it expires
@@ -127,28 +138,35 @@ class Relay(Component):
     def stop(self) -> None:
         """See `Component.stop`."""
         self._stopped.set()
+        if self._held is not None:
+            self._held.stop()
 
     def health(self) -> Health:
-        """Unhealthy while the store fails, the broker accepts nothing, or rows that may be for it have no relay."""
+        """Unhealthy while the store fails, the broker refuses, or rows that may be for it have no relay."""
         stranded = None if self._sharing is None else self._sharing.stranded
-        reasons = [self._refusals.reason(), self._looking.text, self._sorting.text, stranded]
+        held = None if self._held is None else self._held.reason
+        reasons = [self._refusals.reason(), held, self._sorting.text, stranded]
         return Health(not any(reasons), "; ".join(filter(None, reasons)))
 
     def gauges(self) -> dict[str, float]:
-        """The number of targets with waiting messages and no running relay."""
-        return {} if self._sharing is None else {"targets_without_relay": len(self._sharing.strays)}
+        """The number of targets with waiting messages and no running relay, and that of held messages."""
+        if self._sharing is None:
+            return {}
+        held = 0 if self._held is None else self._held.count
+        return {"targets_without_relay": len(self._sharing.strays), "held": held}
 
     # -- relaying
 
     async def _sort(self, rows: Sequence[Message]) -> Outcomes:
         if (sharing := self._sharing) is None:
-            return await self._send(rows)
+            return await self._deliver(rows, ())
         outcomes: Outcomes = [None] * len(rows)
         ways: list[str | None] = [self._queue] * len(rows)
         try:
-            ways = await sharing.sort(rows)
+            look = await sharing.look()
+            ways = await sharing.sort(rows, look)
             own = [place for place, way in enumerate(ways) if way == HERE]
-            for place, outcome in zip(own, await self._send([rows[place] for place in own]), strict=True):
+            for place, outcome in zip(own, await self._deliver([rows[place] for place in own], look.held), strict=True):
                 if isinstance(outcome, Retry) and (self._outbox.emit or not sharing.alone):
                     ways[place] = sharing.queue  # here it would hold the log, or the same key of another app
                 else:
@@ -156,48 +174,104 @@ class Relay(Component):
             if leaving := [(row, way) for row, way in zip(rows, ways, strict=True) if way]:
                 await sharing.hand_over(leaving)
         except BrokerError as error:
-            self._sorting.failed(error)
-            self._retried_by = time.monotonic() + 2 * self._outbox.backoff.max + LOOK_EVERY
+            self._store_failed(error)
             return [Retry() if way else outcome for way, outcome in zip(ways, outcomes, strict=True)]
-        self._sorting.worked()
+        if not any(outcomes):
+            self._sorting.worked()
         return outcomes
 
     async def _take(self, rows: Sequence[Message]) -> Outcomes:
         assert self._sharing is not None
         try:
-            doubles = await self._sharing.doubles(rows)
+            look = await self._sharing.look()
         except BrokerError as error:
-            self._looking.failed(error)
+            self._store_failed(error)
             return [Retry() for _ in rows]
-        return await _outcomes(rows, dict.fromkeys(doubles), self._send)
+        doubles = dict.fromkeys(self._sharing.doubles(rows, look.relays))
+        return await _outcomes(rows, doubles, partial(self._deliver, held=look.held))
 
-    async def _send(self, rows: Sequence[Message]) -> Outcomes:
-        """A message that its broker can never take is put aside. Others are tried again, and hold those behind them.
-        That includes messages without a receiver, which may come with the next deployment."""
-        outcomes: Outcomes = [None] * len(rows)
+    def _store_failed(self, error: BrokerError) -> None:
+        self._sorting.failed(error)
+        self._retried_by = time.monotonic() + 2 * self._outbox.backoff.max + LOOK_EVERY
+
+    async def _deliver(self, rows: Sequence[Message], held: Sequence[str]) -> Outcomes:
+        """Send rows, or move them to held queues. `held`: those that have rows. After any other failure, a row is
+        tried again in its place, and holds back its key."""
+        ended: dict[int, Outcome | None] = {}
+        places: Sequence[int] = range(len(rows))
+        try:
+            while places:
+                places, held = await self._deliver_some(rows, places, held, ended)
+        except BrokerError as error:
+            self._store_failed(error)
+        return [ended[place] if place in ended else Retry() for place in range(len(rows))]
+
+    async def _deliver_some(
+        self, rows: Sequence[Message], places: Sequence[int], held: Sequence[str], ended: dict[int, Outcome | None]
+    ) -> tuple[list[int], Sequence[str]]:
+        """Add outcomes to `ended`. Return the places that only a refused row has stopped, and the held queues."""
+        sharing = None if self._held is None else self._sharing
+        ways: dict[int, str] = {}
+        if sharing is not None and held:
+            behind = await sharing.behind_held([rows[place] for place in places], held)
+            ways = {places[index]: way for index, way in behind.items()}
+        free = [place for place in places if place not in ways]
+        sent = [rows[place] for place in free]
+        answers = dict(zip(free, await self._send(sent), strict=True))
+        if not ways and not any(answers.values()):
+            self._refusals.note(sent, [None] * len(sent), self._outbox.backoff.max)
+            ended |= dict.fromkeys(free)
+            return [], held
+        again: list[int] = []
+        leaving: dict[int, str] = {}
+        staying: dict[int, PublishError] = {}
+        goes_on: dict[str | None, bool] = {}  # for each key with a failure
+        for place in places:
+            answer, key = answers.get(place), rows[place].key
+            if answer is None and place not in ways:
+                ended[place] = None
+            elif isinstance(answer, DeadLetter):
+                ended[place] = answer
+                goes_on.setdefault(key, True)
+            elif key is not None and key in goes_on:  # it was not sent
+                if goes_on[key]:
+                    again.append(place)
+            elif answer is None:
+                leaving[place] = ways[place]
+            elif sharing is not None and is_of_name(answer):
+                leaving[place], goes_on[key] = sharing.held_queue(rows[place], is_left(answer)), True
+            else:
+                staying[place], goes_on[key] = answer, False
+        tried = [place for place in free if place in ended or place in leaving or place in staying]
+        self._refusals.note([rows[one] for one in tried], list(map(staying.get, tried)), self._outbox.backoff.max)
+        if leaving and sharing is not None and self._held is not None:
+            await sharing.hand_over([(rows[place], way) for place, way in leaving.items()])
+            ended |= dict.fromkeys(leaving)
+            self._held.wake()
+        return again, list({*held, *leaving.values()})
+
+    async def _send(self, rows: Sequence[Message]) -> list[Answer]:
+        """Publish rows in order by key. Only a message that its broker can never take becomes a dead letter."""
+        answers: list[Answer] = [None] * len(rows)
         messages: list[Outgoing] = []
         places: list[int] = []
         now = wall_time()
         for place, row in enumerate(rows):
             try:
                 messages.append(message := restored(row))
-                if 0 < row.timestamp < now - _LATE and not message.delay and DUE not in message.headers:
-                    message.headers = with_due(message.headers, row.timestamp - now)
+                if row.timestamp < now - LATE:  # saves a call for most rows
+                    message.headers = aged(message.headers, row, now)
                 places.append(place)
             except (ValueError, msgspec.DecodeError) as error:
-                outcomes[place] = DeadLetter(f"no message of an outbox: {error}")
+                answers[place] = DeadLetter(f"no message of an outbox: {error}")
         if not messages:
-            return outcomes
-        answers = list(await self._delays.send([rows[place] for place in places], messages))
-        for index, answer in enumerate(answers):
-            if isinstance(answer, Rejected):
-                outcomes[places[index]], answers[index] = DeadLetter(f"{type(answer).__name__}: {answer}"), None
-            elif isinstance(answer, Unroutable) and messages[index].is_reply:  # the requester is gone
-                answers[index] = None
-            elif answer is not None:
-                outcomes[places[index]] = Retry()
-        self._refusals.note(messages, answers, self._outbox.backoff.max)
-        return outcomes
+            return answers
+        errors = await self._delays.send([rows[place] for place in places], messages)
+        for place, message, refusal in zip(places, messages, errors, strict=True):
+            if refusal is None or (isinstance(refusal, Unroutable) and message.is_reply):  # the requester is gone
+                continue
+            answers[place] = DeadLetter(f"{type(refusal).__name__}: {refusal}") if is_final(refusal) else refusal
+        return answers
 
 
 async def _outcomes(

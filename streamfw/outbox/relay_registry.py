@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import msgspec
 
 from streamfw.contract import Contract
+from streamfw.message import Message
 
-__all__ = ["KnownRelay", "RelayRegistry", "RelayStore"]
+__all__ = ["HeldRows", "KnownRelay", "RelayRegistry", "RelayStore"]
 
 
 class KnownRelay(msgspec.Struct, frozen=True):
@@ -30,6 +31,26 @@ class KnownRelay(msgspec.Struct, frozen=True):
     alive: bool = True
 
 
+class HeldRows(ABC):
+    """Reads and removes the rows of queues that have no subscriber; see `held`. Every method raises `BrokerError`."""
+
+    @abstractmethod
+    async def listed(self, queues: Sequence[str]) -> Sequence[tuple[int, str, str | None]]:
+        """Return the id, queue and key of all rows in one snapshot, the oldest first."""
+
+    @abstractmethod
+    async def read(self, ids: Sequence[int]) -> Mapping[int, Message]:
+        """Return the rows that still exist, by id."""
+
+    @abstractmethod
+    async def remove(self, ids: Sequence[int]) -> None:
+        """Delete rows."""
+
+    @abstractmethod
+    async def take_turn(self, name: str, token: int, seconds: float) -> bool:
+        """Take, extend or (with 0 seconds) end the turn `name`. Return False if another token has it."""
+
+
 class RelayRegistry(ABC):
     """Kept by a store. `queue` is the common queue of the relays. Every method raises `BrokerError`."""
 
@@ -48,6 +69,10 @@ class RelayRegistry(ABC):
     @abstractmethod
     async def move(self, source: str, destination: str) -> int:
         """Move all messages of a queue to another one in their order, unless one is in work. Return their number."""
+
+    def held(self) -> HeldRows | None:
+        """Return the access to refused rows. Without it, such a row holds back its key for all names."""
+        return None
 
 
 class RelayStore(Contract):

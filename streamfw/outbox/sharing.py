@@ -12,6 +12,8 @@ Theory of operation
     Rows without a known relay wait in the queue of the address that they name. A relay adopts such a queue when it
     turns out to be its own. It may have run all the time, as a release that does not announce itself, and have sent its
     own group's copies. So these rows note which group has sorted them, and when they were stored.
+
+    Rows that the broker refuses wait in queues whose names begin with that of their target's queue; see `held`.
 """
 
 from __future__ import annotations
@@ -19,7 +21,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
+from itertools import chain
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -27,19 +30,29 @@ from streamfw.administration import Administration
 from streamfw.broker import Connection, Subscription
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerUnavailable
-from streamfw.message import Headers, Message, Outgoing
-from streamfw.outcome import ACK
-from streamfw.store.transactions import Transactions
+from streamfw.few_connections import own_transaction
+from streamfw.message import Headers, Message, Outgoing, dead_letter_headers
+from streamfw.outcome import ACK, DeadLetter
+from streamfw.util.clock import wall_time
 
-from .outbox import SORTED, origin_of
-from .ownership import UNNAMED, Origin, digest, owners_of
+from .outbox import SORTED, aged, name_of, origin_of
+from .ownership import Origin, digest, owners_of, serves
 from .relay_registry import KnownRelay, RelayStore
 
-__all__ = ["GROUP", "HERE", "Sharing", "queue_to"]
+__all__ = ["GROUP", "HERE", "LEFT", "Look", "Sharing", "queue_to"]
 
 GROUP: Final = "relay"  # of the queues of targets
 HERE: Final = ""
+LEFT: Final = ".left"
 _ALIVE: Final = 15.0  # seconds
+
+
+class Look(NamedTuple):
+    """The relays, this one first. `filled`: the queues with rows. `held`: the held ones that this relay may send."""
+
+    relays: Sequence[KnownRelay]
+    filled: Sequence[str]
+    held: Sequence[str]
 
 
 def queue_to(common: str, one: Origin | KnownRelay) -> str:
@@ -55,29 +68,62 @@ class Sharing:
     """
 
     def __init__(self, store: Connection, common: str, me: KnownRelay) -> None:
-        self._store, self._registry, self._common, self._me = store, RelayStore.of(store).relays(), common, me
+        self._store, self.registry, self._common, self._me = store, RelayStore.of(store).relays(), common, me
         self._trouble = Trouble(logging.getLogger("streamfw"), f"finding a relay for all messages of {common!r}")
         self.queue = queue_to(common, me)
         self.alone, self._adopted = True, False
-        self._relays = [me]
+        self._relays: Sequence[KnownRelay] = [me]
         self.strays: list[Origin] = []
         self.stranded: str | None = None
 
     async def announce(self, seconds: float = _ALIVE) -> None:
         """Tell the other relays that this one runs for so long."""
-        await self._registry.announce(self._common, self._me, seconds)
+        await self.registry.announce(self._common, self._me, seconds)
 
-    async def _look(self) -> tuple[list[KnownRelay], Sequence[str]]:
-        relays, filled = await self._registry.look(self._common)
-        self.alone = all(one.target == self._me.target for one in relays)
-        self._relays = [self._me, *relays]
-        return self._relays, filled
-
-    async def sort(self, rows: Sequence[Message]) -> list[str | None]:
-        """Return the way of each row: `HERE`, a queue, or None if its relay has a copy in another group."""
-        if not self._adopted:  # adopted rows are older
+    async def look(self) -> Look:
+        """Return the present state. The first call adopts queues, because their rows are the oldest."""
+        if not self._adopted:
             await self.adopt()
-        relays, filled = await self._look()
+        return await self._look()
+
+    async def _look(self) -> Look:
+        others, filled = await self.registry.look(self._common)
+        self.alone = all(one.target == self._me.target for one in others)
+        self._relays = relays = [self._me, *others]
+        held = [queue for queue in filled if queue != self.target_queue(queue)]
+        if held:
+            served = [one for one in relays if self._me.target and serves(self._me, Origin(one.app, one.target))]
+            ours = {queue_to(self._common, one) for one in served}
+            held = [queue for queue in held if self.target_queue(queue) in ours]
+        return Look(relays, filled, held)
+
+    def target_queue(self, queue: str) -> str:
+        """Return the queue of the target that a held queue belongs to. Any other queue is its own."""
+        return queue[: len(self.queue)]
+
+    def held_queue(self, row: Message, left: bool) -> str:
+        """Return the queue for a row that the broker has refused."""
+        return f"{self.queue}.{digest(name_of(row))}{LEFT if left else ''}"
+
+    async def behind_held(self, rows: Sequence[Message], held: Sequence[str]) -> dict[int, str]:
+        """Return the held queues for those rows that have to follow a held one, by place."""
+        ways: dict[int, str] = {}
+        names: dict[str, list[int]] = {}
+        for place, row in enumerate(rows):
+            if row.key is not None:
+                names.setdefault(name_of(row), []).append(place)
+        searches = [([one for one in held if one.endswith(digest(name))], names[name], False) for name in names]
+        searches.append(([one for one in held if one.endswith(LEFT)], list(chain(*names.values())), True))
+        for queues, places, left in searches:
+            if queues and places:
+                keys = {key for place in places if (key := rows[place].key) is not None}
+                found = {key for key, _ in await self.registry.find(queues, list(keys))}
+                ways |= {place: self.held_queue(rows[place], left) for place in places if rows[place].key in found}
+        return ways
+
+    async def sort(self, rows: Sequence[Message], look: Look | None = None) -> list[str | None]:
+        """Return the way of each row: `HERE`, a queue, or None if its relay has a copy in another group."""
+        relays, filled, _ = look or await self.look()
         origins: dict[Origin | None, list[int]] = {}
         headers, places = None, list[int]()
         for place, row in enumerate(rows):
@@ -91,7 +137,7 @@ class Sharing:
             used = [queue for queue in queues if queue in filled] or [otherwise]
             waiting: dict[str | None, str] = {}
             if len(used) > 1 and (keys := {key for place in places if (key := rows[place].key) is not None}):
-                waiting.update(await self._registry.find(queues, list(keys)))
+                waiting.update(await self.registry.find(queues, list(keys)))
             for place in places:
                 ways[place] = waiting.get(rows[place].key, used[0])
         return ways
@@ -123,15 +169,22 @@ class Sharing:
 
     async def hand_over(self, rows: Sequence[tuple[Message, str]]) -> None:
         """Append rows to queues, all or none."""
-        copies = [
-            Outgoing(
-                name=queue, body=row.body, message_id=row.message_id, key=row.key, headers=self._noted(row), stored=True
-            )
-            for row, queue in rows
-        ]
-        async with Transactions.of(self._store).transaction() as unit:
-            for error in filter(None, await unit.publish(copies)):
-                raise BrokerUnavailable(str(error)) from error
+        now = wall_time()
+        await self._store_all([_copy(row, queue, aged(self._noted(row), row, now)) for row, queue in rows])
+
+    async def bury(self, rows: Sequence[tuple[Message, DeadLetter]]) -> None:
+        """Store the dead letters of held rows. They are requeued to the queue of the target."""
+        letters = []
+        for row, why in rows:
+            headers = dead_letter_headers(row.headers, why.reason, why.error_type, self.queue, GROUP, 1)
+            letters.append(_copy(row, f"{self._common}.dead", headers))
+        await self._store_all(letters)
+
+    async def _store_all(self, copies: Sequence[Outgoing]) -> None:
+        async with own_transaction(self._store) as unit:
+            for some in _rounds(copies):
+                for error in filter(None, await unit.publish(some)):
+                    raise BrokerUnavailable(str(error)) from error
             await unit.finish(ACK)
 
     def _noted(self, row: Message) -> Headers:
@@ -139,11 +192,10 @@ class Sharing:
             return row.headers
         return row.headers.merged({SORTED: msgspec.json.encode((self._me.group, row.timestamp))})
 
-    async def doubles(self, rows: Sequence[Message]) -> set[int]:
+    def doubles(self, rows: Sequence[Message], relays: Sequence[KnownRelay]) -> set[int]:
         """Return the places of those handed-over rows that this relay's group has had itself. A copy from a group with
         a relay for it is never one, so that two groups cannot leave a row to each other."""
         noted = [(place, note) for place, row in enumerate(rows) if (note := row.headers.raw(SORTED))]
-        relays = (await self._look())[0] if noted else []
         since = [one.since for one in relays if one.group == self._me.group and one.since is not None]
         found = set()
         for place, note in noted if since and not self._me.emit else ():
@@ -155,32 +207,63 @@ class Sharing:
                     found.add(place)
         return found
 
-    async def adopt(self) -> None:
+    def concerns_us(self, origin: Origin | None) -> bool:
+        """Return whether rows that stay count for this app's health. Not if another app is in charge of them."""
+        if origin is None or origin.may_be(self._me.app):
+            return True
+        if origin.relays and origin.target:
+            return False
+        owners = owners_of(origin, self._relays)
+        return not owners or self._me in owners
+
+    async def adopt(self) -> Look:
         """Take over the queues that are meant for this relay and have no running one, and report the others."""
-        relays, filled = await self._look()
+        relays, filled, held = look = await self._look()
         read = {queue_to(self._common, one) for one in relays if one.alive and one.target}
         strays, stranded = [], None
-        for queue in filled:
-            if queue in read or (origin := await self._origin(queue, relays)) is None:
+        is_sorted = any(one.alive for one in relays)
+        for queue in filled if is_sorted else [self._common, *filled]:
+            target = self.target_queue(queue)
+            if target in read or queue in held or (origin := await self._origin(queue, relays)) is None:
                 continue
             owners = owners_of(origin, relays)
             if self._me in owners:
-                await self._registry.move(queue, self.queue)
-            elif not any(one.alive for one in owners):
+                await self.registry.move(queue, self.queue)
+            elif not any(one.alive for one in owners) and origin not in strays:
                 strays.append(origin)
-                if origin.app == self._me.app != UNNAMED or not (owners or (origin.relays and origin.target)):
+                if self.concerns_us(origin):
                     stranded = origin.advice("Outbox")
         self.strays, self.stranded, self._adopted = strays, stranded, True
         if strays:
             self._trouble.failed("; ".join(one.advice("Outbox") for one in strays[:3]))
         else:
             self._trouble.worked()
+        return look
 
     async def _origin(self, queue: str, relays: Sequence[KnownRelay]) -> Origin | None:
         for one in relays:
-            if queue_to(self._common, one) == queue:
+            if queue_to(self._common, one) == self.target_queue(queue):
                 return Origin(one.app, one.target, one.group)
-        for group in ("", GROUP):
+        for group in sorted({"", GROUP, *(one.group for one in relays if queue == self._common)}):
             for row in await Administration.of(self._store).peek(Subscription(queue, group), 1):
                 return origin_of(row)
         return None
+
+
+def _copy(row: Message, queue: str, headers: Headers) -> Outgoing:
+    return Outgoing(name=queue, body=row.body, message_id=row.message_id, key=row.key, headers=headers, stored=True)
+
+
+def _rounds(copies: Sequence[Outgoing]) -> list[list[Outgoing]]:
+    """Split copies so that a key has one queue in each round. A store keeps the order of a call only within a queue."""
+    rounds: list[list[Outgoing]] = [[]]
+    last: dict[str | None, tuple[int, str]] = {}
+    for one in copies:
+        place, queue = last.get(one.key, (0, one.name))
+        if queue != one.name and one.key is not None:
+            place += 1
+        if place == len(rounds):
+            rounds.append([])
+        rounds[place].append(one)
+        last[one.key] = place, one.name
+    return rounds

@@ -295,7 +295,7 @@ class Tracked(Component):
                     own.add(stored_as)
                 elif broker == target.broker and seconds > _STRAY:
                     strays.append(Origin(app, address))
-        target.stranded = any(one.app == self._app_name != UNNAMED for one in strays)
+        target.stranded = any(one.may_be(self._app_name) for one in strays)
         if strays:
             target.strays.failed(strays[0].advice("Tracked"))
         else:

@@ -495,10 +495,12 @@ class PublishPath:
             if message.delay and DUE not in message.headers:
                 message.headers = with_due(message.headers, message.delay)
         target = _Away(partial(self.connected, wait=False))
+        tried: list[int] = []
         for indices in _rounds(messages) if ordered else [range(len(messages))]:
             stopped = {messages[i].key for i, error in enumerate(answers) if error is not None and ordered}
             stopped.discard(None)
             sent = [i for i in indices if messages[i].key not in stopped]
+            tried += sent
             for i in indices if stopped else ():
                 if messages[i].key in stopped:
                     why = "an earlier message of its key was not published"
@@ -509,7 +511,7 @@ class PublishPath:
             for i in sent:
                 if messages[i].unique is not None and answers[i] is None:
                     answers[i] = await self._end_discarded(target, messages[i])
-        self._count(answers)
+        self._count([answers[i] for i in tried])  # the others say nothing about the broker
         return answers
 
     async def _end_discarded(self, target: _Away, one: Outgoing) -> PublishError | None:

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import msgspec
 
 from streamfw.brokerkit import header_column
 from streamfw.errors import BrokerRefused
 from streamfw.message import Message, Outgoing
-from streamfw.outbox.relay_registry import KnownRelay, RelayRegistry
+from streamfw.outbox.relay_registry import HeldRows, KnownRelay, RelayRegistry
 from streamfw.outbox.tracked_messages import TRACKED, StoreTransaction, TrackedMessages
 
 from .database import SECOND, Database, Session, chunks, slots
@@ -97,8 +97,8 @@ class SqlTracked(TrackedMessages):
         return await self._database.read(work)
 
 
-class SqlRelays(RelayRegistry):
-    """See `RelayRegistry`."""
+class SqlRelays(RelayRegistry, HeldRows):
+    """See `RelayRegistry` and `HeldRows`."""
 
     def __init__(self, database: Database, queues: Queues) -> None:
         self._database, self._queues = database, queues
@@ -168,3 +168,45 @@ class SqlRelays(RelayRegistry):
         moved = await self._database.write(work)
         self._queues.on_stored([destination])
         return moved
+
+    def held(self) -> HeldRows:
+        """See `RelayRegistry.held`."""
+        return self
+
+    async def listed(self, queues: Sequence[str]) -> Sequence[tuple[int, str, str | None]]:
+        """See `HeldRows.listed`."""
+        sql = "select m.id, c.queue, message_key from streamfw_message m join streamfw_consumer c "
+        sql += f"on c.id = m.consumer where c.queue in ({slots(queues)}) order by m.id"
+        return [(row[0], row[1], row[2]) for row in await self._database.rows(sql, list(queues))]
+
+    async def read(self, ids: Sequence[int]) -> Mapping[int, Message]:
+        """See `HeldRows.read`."""
+        found: dict[int, Message] = {}
+        for some in chunks(ids):
+            sql = "select id, created, message_id, message_key, headers, body from streamfw_message "
+            rows = await self._database.rows(f"{sql} where id in ({slots(some)})", some)
+            for row_id, created, message_id, key, headers, body in rows:
+                found[row_id] = Message(
+                    name="", body=body, message_id=message_id, key=key, timestamp=created / SECOND,
+                    raw_headers=header_column.readable(headers),
+                )  # fmt: skip
+        return found
+
+    async def remove(self, ids: Sequence[int]) -> None:
+        """See `HeldRows.remove`."""
+        await self._database.write(lambda session: delete_messages(session, self._database.dialect, ids))
+
+    async def take_turn(self, name: str, token: int, seconds: float) -> bool:
+        """See `HeldRows.take_turn`. A turn is a row among the relays, with its token as the consumer."""
+        key, dialect = as_key(name), self._database.dialect
+
+        async def work(session: Session) -> bool:
+            now = await session.now()
+            sql = "insert into streamfw_relay values (?, ?, ?, 0, 0, 0) "
+            await session.run(sql + dialect.on_conflict(["id"], ["since"]), [key, name, b""])  # locks the row
+            sql = "update streamfw_relay set consumer = ?, alive_until = ? where id = ? and (consumer = ? "
+            await session.run(f"{sql} or alive_until <= ?)", [token, now + int(seconds * SECOND), key, token, now])
+            ((owner,),) = await session.rows("select consumer from streamfw_relay where id = ?", [key])
+            return bool(owner == token)
+
+        return await self._database.write(work)

@@ -6,7 +6,18 @@ from typing import Final
 
 from streamfw_postgres.schema.migrations import Migration, Part
 
-__all__ = ["ANNOUNCE_SQL", "ARRIVE_SQL", "FIND_SQL", "LOOK_SQL", "MOVE_SQL", "RELAYS"]
+__all__ = [
+    "ANNOUNCE_SQL",
+    "ARRIVE_SQL",
+    "FIND_SQL",
+    "LIST_SQL",
+    "LOOK_SQL",
+    "MOVE_SQL",
+    "READ_SQL",
+    "RELAYS",
+    "REMOVE_SQL",
+    "TURN_SQL",
+]
 
 _TABLE = """
 create table {schema}.relay (
@@ -77,3 +88,21 @@ gone as (
   returning m.*)
 insert into {schema}.message (consumer, created_at, message_id, key, headers, body)
 select d.id, g.created_at, g.message_id, g.key, g.headers, g.body from gone g, destination d order by g.id"""
+
+# $1 queues.
+LIST_SQL: Final = """
+select m.id, c.queue, m.key from {schema}.consumer c
+join {schema}.message m on m.consumer = c.id and m.run_at is null where c.queue = any($1::text[]) order by m.id"""
+
+# $1 ids.
+READ_SQL: Final = """
+select id, date_part('epoch', created_at), message_id, key, headers, body from {schema}.message
+where id = any($1::bigint[])"""
+REMOVE_SQL: Final = "delete from {schema}.message where id = any($1::bigint[])"
+
+# $1 name, $2 token, $3 seconds. A turn is a row among the relays, with its token as the consumer.
+TURN_SQL: Final = """
+insert into {schema}.relay as r (queue, app, target, grp, aliases, consumer, alive_until)
+values ($1, '', '', '', array[]::text[], $2, now() + $3::float8 * interval '1 s')
+on conflict (queue, app, target, grp) do update set consumer = excluded.consumer, alive_until = excluded.alive_until
+where r.consumer = excluded.consumer or r.alive_until <= now()"""

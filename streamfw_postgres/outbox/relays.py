@@ -2,19 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
-from streamfw.outbox.relay_registry import KnownRelay, RelayRegistry, RelayStore
+from streamfw.brokerkit import header_column
+from streamfw.message import Message
+from streamfw.outbox.relay_registry import HeldRows, KnownRelay, RelayRegistry, RelayStore
 from streamfw_postgres.feature import Feature
 from streamfw_postgres.schema.identifiers import placed
 
-from .relay_tables import ANNOUNCE_SQL, ARRIVE_SQL, FIND_SQL, LOOK_SQL, MOVE_SQL, RELAYS
+from .relay_tables import (
+    ANNOUNCE_SQL,
+    ARRIVE_SQL,
+    FIND_SQL,
+    LIST_SQL,
+    LOOK_SQL,
+    MOVE_SQL,
+    READ_SQL,
+    RELAYS,
+    REMOVE_SQL,
+    TURN_SQL,
+)
 
 __all__ = ["PostgresRelayRegistry", "PostgresRelayStore"]
 
 
-class PostgresRelayRegistry(RelayRegistry):
-    """See `RelayRegistry`. One relay uses it."""
+class PostgresRelayRegistry(RelayRegistry, HeldRows):
+    """See `RelayRegistry` and `HeldRows`. One relay uses it."""
 
     def __init__(self, host: Feature) -> None:
         self._host, self._role, self._schema = host, host.shared("outbox"), host.settings.schema
@@ -48,6 +61,33 @@ class PostgresRelayRegistry(RelayRegistry):
         if moved:
             self._host.available(destination)
         return moved
+
+    def held(self) -> HeldRows:
+        """See `RelayRegistry.held`."""
+        return self
+
+    async def listed(self, queues: Sequence[str]) -> Sequence[tuple[int, str, str | None]]:
+        """See `HeldRows.listed`."""
+        return [(row[0], row[1], row[2]) for row in await self._slow.fetch(placed(LIST_SQL, self._schema), queues)]
+
+    async def read(self, ids: Sequence[int]) -> Mapping[int, Message]:
+        """See `HeldRows.read`."""
+        rows = await self._slow.fetch(placed(READ_SQL, self._schema), ids)
+        return {
+            row_id: Message(
+                name="", body=body, message_id=message_id, key=key, timestamp=created,
+                raw_headers=header_column.readable(headers),
+            )
+            for row_id, created, message_id, key, headers, body in rows
+        }  # fmt: skip
+
+    async def remove(self, ids: Sequence[int]) -> None:
+        """See `HeldRows.remove`."""
+        await self._role.count(placed(REMOVE_SQL, self._schema), ids)
+
+    async def take_turn(self, name: str, token: int, seconds: float) -> bool:
+        """See `HeldRows.take_turn`."""
+        return bool(await self._role.count(placed(TURN_SQL, self._schema), name, token, seconds))
 
 
 class PostgresRelayStore(Feature, RelayStore):

@@ -12,7 +12,7 @@ class Target(MemoryBroker):
 
     def __init__(self, name):
         super().__init__(f"memory://{name}")
-        self.got, self.refused, self.mended = [], set(), False
+        self.got, self.refused, self.mended, self.refusal = [], set(), False, Unroutable
 
     @property
     def numbers(self):
@@ -24,7 +24,7 @@ class Target(MemoryBroker):
     def answer(self, message):
         if message.name == "nowhere" and not self.mended:
             self.refused.add(message.message_id)
-            return Unroutable("no receiver", name=message.name, message_id=message.message_id)
+            return self.refusal("no receiver", name=message.name, message_id=message.message_id)
         return self.got.append(message)
 
 

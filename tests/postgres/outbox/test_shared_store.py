@@ -9,6 +9,7 @@ import pytest
 
 from streamfw import App, Backoff, Headers, Outgoing
 from streamfw.brokerkit.addresses import same_broker
+from streamfw.errors import Unavailable
 from streamfw.outbox import delays, outbox, relay
 from streamfw.outbox.outbox import restored, row_of
 from streamfw.outbox.ownership import Origin, spelt
@@ -124,6 +125,7 @@ async def test_a_replica_that_joins_is_not_held_by_waiting_retries(url, sql):
 async def test_two_addresses_of_one_broker_keep_the_order_of_parked_keys(url, sql):
     targets = Target("a,b"), Target("b,c")
     got = targets[1].got = targets[0].got
+    targets[0].refusal = targets[1].refusal = Unavailable  # which holds back a key for all names
     a, b = (app_of(url, target) for target in targets)
     async with a.running(), b.running():
         for number, target in enumerate(targets):  # each relay has parked a retry at the same moment

@@ -1,0 +1,358 @@
+"""Stored messages that a broker refuses, on each store and on each broker with rights."""
+
+import asyncio
+import secrets
+from contextlib import AsyncExitStack
+from dataclasses import replace
+
+import pytest
+
+from streamfw import App, Backoff, Message, Outgoing, Publisher, subscriber
+from streamfw.administration import Administration
+from streamfw.broker import Subscription
+from streamfw.errors import Blocked, BrokerRefused, Rejected, Unavailable, Unroutable
+from streamfw.failures.publishes import caused, lacks_right
+from streamfw.memory.broker import MemoryBroker, MemoryConnection
+from streamfw.outbox import Outbox, held, leftovers, refusals, relay
+from streamfw.tables import QueueTable
+from streamfw_kafka import KafkaBroker
+from streamfw_mysql import MySqlBroker
+from streamfw_postgres import PostgresBroker
+from streamfw_sqlite import SqliteBroker
+from tests.helpers import eventually
+from tests.kafka.kafka_kit import login_url
+from tests.services import kafka as kafka_services
+
+QUICK = Backoff(first=0.02, max=0.1)
+SOAK = pytest.mark.soak
+AUTHORIZER = "org.apache.kafka.metadata.authorizer.StandardAuthorizer"
+SLOTS = "from pg_replication_slots where database = current_database()"
+
+
+@pytest.fixture(autouse=True)
+def _short_pauses(monkeypatch):
+    monkeypatch.setattr(relay, "LOOK_EVERY", 0.1)
+    monkeypatch.setattr(refusals, "PATIENCE", 0.1)
+    monkeypatch.setattr(held, "GRACE", 0.2)
+
+
+class Site:
+    """Makes apps that share a store."""
+
+    def __init__(self, store, **options):
+        self.store, self.options = store, options
+
+    def app(self, default, *handlers, name=None, **options):
+        outbox = Outbox(always=True, backoff=QUICK, **self.options, **options)
+        return App(*handlers, name=name, brokers={"default": default, "db": self.store()}, store="db", outbox=outbox)
+
+
+@pytest.fixture
+def sqlite_site(tmp_path):
+    return Site(lambda: SqliteBroker(f"sqlite:///{tmp_path}/store.db?synchronous=normal"))
+
+
+@pytest.fixture
+async def _slots_dropped(database):
+    yield
+    sql = await database.connect()
+    await eventually(lambda: sql.fetchval(f"select count(*) = 0 {SLOTS} and active"))
+    await sql.execute(f"select pg_drop_replication_slot(slot_name) {SLOTS}")
+    await sql.close()
+
+
+@pytest.fixture(params=["sqlite", "mysql", "postgres", "postgres-wal"])
+def site(request, migrated):
+    if request.param == "sqlite":
+        return request.getfixturevalue("sqlite_site")
+    if request.param == "mysql":
+        url = request.getfixturevalue("mysql").url
+        return Site(lambda: MySqlBroker(url, ssl_mode="disabled", poll=0.05))
+    database = request.getfixturevalue("database")
+    request.getfixturevalue("_slots_dropped")
+    options = {"emit": True, "group": database.database} if "wal" in request.param else {}
+    return Site(lambda: PostgresBroker(database.over_tcp().dsn, poll=0.05, auto_migrate=True), **options)
+
+
+def no_right():
+    cause = BrokerRefused("no right")
+    cause.of_rights = True
+    return caused(Rejected("no right"), cause)
+
+
+def full_queue():
+    error = Blocked("a queue is full")
+    error.of_queue = True
+    return error
+
+
+class Login(MemoryBroker):
+    """Records what it accepts in `got`. `refuses` has a function for each refused name, which makes the error."""
+
+    def __init__(self, got, url="memory://shared", **refuses):
+        super().__init__(url)
+        self.got, self.refuses = got, refuses
+
+    def new_connection(self):
+        return LoginConnection(self, self._store)
+
+
+class LoginConnection(MemoryConnection):
+    async def publish(self, messages):
+        got, refuses = self._broker.got, self._broker.refuses
+        got += [(one.key, one.name, int(one.body)) for one in messages if one.name not in refuses]
+        return [refuses[one.name]() if one.name in refuses else None for one in messages]
+
+
+def by_key(got):
+    return sorted(got, key=lambda one: one[0])
+
+
+async def publish(app, names, rounds=range(2), keys="xyz", prefix=""):
+    messages = [(prefix + key, name, number) for number in rounds for name in names for key in keys]
+    for key, name, number in messages:
+        await app.publish(name, number, key=key)
+    return messages
+
+
+async def dead_letters(app):
+    return await Administration.of(app.connection("db")).peek(Subscription("outbox.default.dead", ""))
+
+
+def problem(app):
+    return app.health().components["relay_default"].detail
+
+
+@pytest.mark.parametrize("refusal", [lambda: Unroutable("nobody reads it"), no_right, full_queue])
+async def test_a_refused_message_holds_back_only_its_name_and_key(site, refusal, caplog):
+    login = Login(got := [], placed=refusal, audited=refusal)
+    async with site.app(login).running() as app:
+        sent = await publish(app, ["placed", "pay", "audited", "ship"])
+        await eventually(lambda: len(got) == 12 and str(refusal()) in problem(app))
+        assert by_key(got) == by_key(one for one in sent if one[1] in ("pay", "ship"))
+        assert not app.health().ok
+        assert str(refusal()) in caplog.text
+        del login.refuses["audited"]
+        sent += await publish(app, ["audited", "placed"], [2])
+        await eventually(lambda: len(got) == 21)
+        login.refuses.clear()
+        await eventually(lambda: len(got) == 30 and app.health().ok)
+        assert not await dead_letters(app)
+    for name in ("placed", "audited"):
+        assert by_key(one for one in got if one[1] == name) == by_key(one for one in sent if one[1] == name)
+
+
+@pytest.mark.parametrize("named", [False, True])
+async def test_a_relay_without_a_right_leaves_the_row_to_another(site, named, monkeypatch):
+    """Both may publish "log", which must not overtake what only the other relay can send."""
+    monkeypatch.setattr(held, "GRACE", 600)
+    got, sent = [], []
+    logins = {"a": Login(got, b=no_right), "b": Login(got, a=no_right)}
+    apps = {name: site.app(login, name=name if named else None) for name, login in logins.items()}
+    web = site.app(Login(got), name="web", relay=False)
+    async with apps["a"].running(), apps["b"].running(), web.running():
+        for app, name, keys in (
+            (apps["a"], "a", "cdefg"),
+            (apps["b"], "b", "hijkl"),
+            (web, "a", "mn"),
+            (web, "b", "op"),
+        ):
+            sent += await publish(app, [name, "log"], keys=keys)
+        await eventually(lambda: len(got) >= len(sent) and all(app.health().ok for app in apps.values()))
+        assert not await dead_letters(web)
+    assert by_key(got) == by_key(sent)
+
+
+async def test_an_outage_keeps_the_order_across_names(site):
+    login = Login(got := [], placed=lambda: Unavailable("away"))
+    async with site.app(login).running() as app:
+        sent = await publish(app, ["placed", "ship"])
+        await eventually(lambda: "away" in problem(app))
+        assert not got
+        login.refuses.clear()
+        await eventually(lambda: len(got) == len(sent))
+    assert by_key(got) == by_key(sent)
+
+
+async def test_held_rows_are_reported_after_a_move_and_follow_an_alias(site):
+    unread = {"placed": lambda: Unroutable("nobody reads it")}
+    async with site.app(Login(got := [], "memory://old", **unread)).running() as app:
+        sent = await publish(app, ["placed"])
+        await eventually(lambda: app.snapshot().components[0].gauges["held"] == len(sent))
+    async with site.app(Login(got, "memory://new"), name="shop").running() as app:
+        await eventually(lambda: "aliases=['memory://old']" in problem(app))
+    assert not got
+    async with site.app(Login(got, "memory://new"), name="shop", aliases=["memory://old"]).running() as app:
+        sent += await publish(app, ["placed"], [2])
+        await eventually(lambda: len(got) == len(sent) and app.health().ok)
+    assert by_key(got) == by_key(sent)
+
+
+async def test_a_held_row_that_can_never_be_sent_becomes_a_dead_letter(site):
+    login = Login(got := [], placed=lambda: Unroutable("nobody reads it"))
+    async with site.app(login).running() as app:
+        await publish(app, ["placed"], keys="x")
+        await eventually(lambda: "2 messages wait" in problem(app))
+        login.refuses["placed"] = lambda: Rejected("malformed")
+        await eventually(lambda: app.health().ok)
+        letters = await dead_letters(app)
+        assert [(one.body, one.key) for one in letters] == [(b"0", "x"), (b"1", "x")]
+    assert not got
+
+
+async def test_rows_are_reported_after_a_move_into_the_store(sqlite_site, monkeypatch):
+    """The former deployment still runs when the new one starts."""
+    monkeypatch.setattr(leftovers, "LOOK_EVERY", 0.05)
+    former = sqlite_site.app(Login([], "memory://old", placed=lambda: Unavailable("away")))
+    moved = App(name="shop", broker=sqlite_site.store(), store="default")
+    async with AsyncExitStack() as stack:
+        async with former.running():
+            await publish(former, ["placed"])
+            await stack.enter_async_context(moved.running())
+            assert moved.health().ok
+        await eventually(lambda: "aliases=['memory://old']" in moved.health().components["outbox"].detail)
+
+
+@pytest.mark.parametrize("returns", [False, True])
+async def test_a_handler_without_a_right_outlasts_its_attempts(returns):
+    login, runs = Login(got := [], sold=no_right), []
+
+    @subscriber("orders", broker="source", attempts=2, backoff=QUICK, publishes=Publisher("sold"))
+    async def sell(message: Message) -> int | None:
+        runs.append(message.attempt)
+        return 1 if returns else await app.publish("sold", 1) and None
+
+    async with App(sell, brokers={"default": login, "source": "memory://"}).running() as app:
+        await app.publish("orders", 1, broker="source")
+        await eventually(lambda: len(runs) > 3)
+        login.refuses.clear()
+        await eventually(lambda: got)
+
+
+# -- on real brokers
+
+
+# Each fixture returns a broker that may publish only "a", one for "b", and the broker of a reader.
+
+
+@pytest.fixture
+def rabbit_logins(rabbit):
+    users = [replace(rabbit, user=f"{rabbit.user}-{name}") for name in "ab"]
+    for user, name in zip(users, "ab", strict=True):
+        arguments = f'<<"{user.user}">>, <<"{user.password}">>, <<"test">>'
+        rabbit.evaluate(f"ok = rabbit_auth_backend_internal:add_user({arguments})")
+        user.permit(*[f"^{name}$"] * 3)
+    return *(user.url for user in users), rabbit.url
+
+
+@pytest.fixture
+def redis_logins(own_redis):
+    for name in "ab":
+        own_redis.client().execute_command(f"ACL SETUSER {name} on >secret ~{name} ~streamfw:* +@all")
+    return *(f"redis://{name}:secret@127.0.0.1:{own_redis.port}" for name in "ab"), own_redis.url
+
+
+@pytest.fixture
+async def kafka_logins(services_directory):
+    settings = {"authorizer.class.name": AUTHORIZER, "allow.everyone.if.no.acl.found": "true"}
+    with kafka_services.own(kafka_services.ONE, services_directory, settings=settings) as server:
+        kafka = server.facts
+        logins = [kafka.logins["PLAIN"], kafka.logins["SCRAM-SHA-256"]]
+        for name, login in zip("ab", logins, strict=True):
+            await kafka.create_topic(name, partitions=1)
+            users = ["--allow-principal", f"User:{login.user}", "--allow-principal", "User:ANONYMOUS"]
+            told = ["--bootstrap-server", kafka.bootstrap, "--add", "--topic", name, *users]
+            done = await asyncio.to_thread(kafka_services.java_tool, "org.apache.kafka.tools.AclCommand", *told)
+            assert done.returncode == 0, done.stderr
+        yield *(login_url(kafka.sasl, login) for login in logins), KafkaBroker(kafka.url, create_topics=True)
+
+
+def tables():
+    return {name: QueueTable(name, id="id", name=name, payload="payload", key="lane", form="rowlock") for name in "ab"}
+
+
+@pytest.fixture
+async def postgres_logins(migrated, database):
+    sql, users = await database.as_superuser().connect(), [f"{database.database}_{name}" for name in "ab"]
+    for name, user in zip("ab", users, strict=True):
+        await sql.execute(f"""
+            create table {name} (id int generated always as identity primary key, lane text, payload bytea);
+            grant all on {name} to {database.user}; create role {user} login password 'secret';
+            grant usage on schema streamfw to {user}; grant select on all tables in schema streamfw to {user};
+            grant select, insert on {name} to {user}""")
+    urls = [replace(database, user=user, password="secret").dsn for user in users]
+    yield *(PostgresBroker(url, routes=tables()) for url in urls), PostgresBroker(database.dsn, poll=0.05)
+    await sql.execute(f"drop owned by {', '.join(users)}; drop role {', '.join(users)}")
+    await sql.close()
+
+
+@pytest.fixture
+async def mysql_logins(mysql, mysql_server):
+    reader, users = MySqlBroker(mysql.url, ssl_mode="disabled", poll=0.05), []
+    async with reader.connect():
+        ours = [row[0] for row in mysql.sql("show tables")]
+    for name in "ab":
+        mysql.sql(f"create table {name} (id int auto_increment primary key, lane varchar(9), payload blob)")
+        users.append(user := replace(mysql, user=f"{mysql.user}_{name}"))
+        grants = [f"grant all on {mysql.database}.{table} to {user.user}" for table in (*ours, name)]
+        mysql_server.sql(f"create user {user.user} identified by '{user.password}'", *grants)
+    return *(MySqlBroker(user.url, ssl_mode="disabled", routes=tables()) for user in users), reader
+
+
+@pytest.fixture
+def logins(server, request, migrated):
+    return request.getfixturevalue(f"{server}_logins")
+
+
+@pytest.mark.parametrize("server", ["rabbit", "redis", "postgres", "mysql", pytest.param("kafka", marks=SOAK)])
+async def test_neighbours_with_their_own_logins(server, logins, sqlite_site):
+    (*brokers, reading), got = logins, set()
+
+    def reader(source):
+        @subscriber(source, **({"group": "reader"} if isinstance(source, str) else {}))
+        async def read(number: int) -> None:
+            got.add(number)
+
+        return read
+
+    sources = tables().values() if server in ("postgres", "mysql") else "ab"
+    async with AsyncExitStack() as stack:
+        await stack.enter_async_context(App(*map(reader, sources), broker=reading).running())
+        apps = [await stack.enter_async_context(sqlite_site.app(one).running()) for one in brokers]
+        for number in range(40):
+            await apps[number % 2].publish("ab"[number % 2], number, key=str(number % 7))
+        await eventually(lambda: len(got) == 40 and not any(map(problem, apps)), 60)
+        assert not await dead_letters(apps[0])
+        (refusal,) = await apps[0].forward([Outgoing(name="b", body=b"1", message_id="1")])
+        assert lacks_right(refusal), refusal
+
+
+@pytest.mark.parametrize("server", ["rabbit", "kafka"])
+async def test_orders_ship_although_nobody_reads_their_event(server, sqlite_site, request):
+    url, shipped, placed = request.getfixturevalue(server).url, [], []
+    orders, event, step = (f"{name}-{secrets.token_hex(4)}" for name in ("orders", "placed", "ship"))
+
+    def broker(creates):
+        return KafkaBroker(url, create_topics=creates, partitions=1) if server == "kafka" else url
+
+    @subscriber(orders, transactional=True, dead_letter=None)
+    async def order(number: int) -> None:
+        await app.publish(event, number, key=str(number))
+        await app.publish(step, number, key=str(number))
+
+    @subscriber(step)
+    async def ship(number: int) -> None:
+        shipped.append(number)
+
+    @subscriber(event)
+    async def note(number: int) -> None:
+        placed.append(number)
+
+    async with App(ship, broker=broker(True)).running() as shipping:
+        if server == "kafka":
+            await request.getfixturevalue(server).create_topic(orders, partitions=1)
+        async with sqlite_site.app(broker(False), order, name="shop").running() as app:
+            await shipping.publish_many(orders, range(30))
+            await eventually(lambda: len(shipped) == 30 and event in problem(app), 60)
+            async with App(note, broker=broker(True)).running():
+                await eventually(lambda: len(placed) == 30 and app.health().ok, 60)
