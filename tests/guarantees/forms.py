@@ -46,6 +46,7 @@ class Site:
     directory: Path
     url: str
     store: str = "postgres://127.0.0.1:1/unused"
+    options: dict = field(default_factory=dict)  # replace those of a Kafka broker
 
 
 @dataclass(frozen=True)
@@ -90,9 +91,9 @@ class Form:
                     partitions=3,
                     session_timeout=120 if member or lease == LONG else 6,
                     static_member=member,
-                    rebalance_drain=30,
                     request_timeout=25,
                     connect_timeout=60,
+                    **{"rebalance_drain": 30, **site.options},
                 )
         return site.url
 
