@@ -3,7 +3,7 @@
 Theory of operation
     Our own sessions wait one second for a lock, and work is repeated after that and after a deadlock. So no statement
     goes on waiting in the server when we have given up. The server ends these sessions when they are silent for a
-    lease, which frees the locks of a suspended process.
+    lease's term, which frees the locks of a suspended process.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from contextlib import suppress
 from typing import Final, TypeVar
 
 from streamfw.brokerkit.leases.table import Failure
+from streamfw.brokerkit.leases.term import term_of
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.sql.database import Database, Work
 from streamfw.store.transactions import Terms
@@ -60,7 +61,7 @@ class MySqlDatabase(Database):
 
     def __init__(self, settings: Settings) -> None:
         self.login, self.dialect, self.timeout = Login(settings), MySqlDialect(), settings.command_timeout
-        idle = math.ceil(max(settings.lease, 10)) + 1
+        idle = math.ceil(max(term_of(settings.lease), 10)) + 1
         self.shared, self._renewing = Pool(self.login, SESSIONS, idle, _OWN), Pool(self.login, 1, idle, _OWN)
         self.claims = Pool(self.login, 10_000, idle, _OWN)
         self.handlers = Pool(self.login, settings.pool_size, _HANDLERS_IDLE, "autocommit = 0")

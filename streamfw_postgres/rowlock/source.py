@@ -35,6 +35,7 @@ from streamfw.brokerkit.leases.claims import Claimed
 from streamfw.brokerkit.leases.outcomes import lease_lost
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.leases.table import BACK, DEFER, DONE, RETRY, ending
+from streamfw.brokerkit.leases.term import term_of
 from streamfw.errors import BrokerError, BrokerUnavailable, SettleError
 from streamfw.outcome import ACK
 from streamfw_postgres.consume.claiming import by_priority
@@ -81,14 +82,13 @@ class RowLockSource(QueueSource):
         statements: LockStatements,
         connections: int,
     ) -> None:
-        super().__init__(connection, subscription, consumer, lease)
-        self._lease = lease
+        super().__init__(connection, subscription, consumer, term_of(lease))
         self._session_lasts = max(lease, IDLE)
         self._locks = statements if self._history is None else LockStatements(connection.settings.schema, self._history)
         self._attempts = subscription.attempts
         self._journal = AttemptJournal(self._settles, self._locks, consumer) if self._attempts is not None else None
         self._claimer.fold = None if self._journal is None else self._journal.fold
-        self.commit = ClaimCommit(self._sql, self._locks, self._journal, subscription.dead_letter, lease)
+        self.commit = ClaimCommit(self._sql, self._locks, self._journal, subscription.dead_letter, self._lease)
         # A batch is one transaction over rows of several claims, so its rows are leased first.
         # Serializable claims would conflict with each other, because each reads the rows of the others.
         in_claims = subscription.transactional and subscription.batch is None and self.pool.isolation != "serializable"

@@ -95,7 +95,7 @@ async def test_tls_and_the_packet_size(services_directory):
             sizes = [500_000, 600_000, *[100_000] * 20]
             messages = [Outgoing(name="a", body=b"\0" * size, message_id="m") for size in sizes]
             first, second, *others = await connection.publish(messages)
-            assert (await connection.database.rows("select @@wait_timeout"))[0][0] == 31
+            assert (await connection.database.rows("select @@wait_timeout"))[0][0] == 41
         assert isinstance(second, TooLarge) and "max_allowed_packet" in str(second) and not any([first, *others])
         assert database.sql("select count(*) from streamfw_message") == [(21,)]
 
