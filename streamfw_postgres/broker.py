@@ -63,8 +63,8 @@ class PostgresBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
     - `schema` ("streamfw"): schema of the tables.
     - `form` ("lease"): how messages are claimed, unless a subscriber's `Queue` says: ``lease``, ``rowlock`` or
       ``advisory``.
-    - `lease` (30.0): seconds until the messages of a dead process go to others. A live one renews its lease after half
-      of that time.
+    - `lease` (30.0): seconds of an outage that repeat no message. The messages of a dead process go to others after
+      at most 4/3 of that time.
     - `pool_size` (10): connections for transactional handlers.
     - `max_body` (16777216): largest body, in bytes. Larger ones cannot be published, and become dead letters if another
       program has inserted them.

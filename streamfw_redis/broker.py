@@ -41,7 +41,8 @@ class RedisBroker(Broker):
     - `sentinel_tls` (none): whether the sentinels speak TLS, if they differ from the primary in that.
     - `connect_timeout` (10.0): time limit of connecting.
     - `command_timeout` (10.0): time limit of a command. After it, the connection counts as broken.
-    - `lease` (30.0): seconds until the messages of a dead process go to others. A live one renews its lease.
+    - `lease` (30.0): seconds of an outage that repeat no message. The messages of a dead process go to others after
+      at most 4/3 of that time.
     - `poll` (1.0): time between two checks for messages that other processes have delayed or left behind.
     - `trim` (true): removes the entries that every group has finished. Switch it off if clients without a group read
       the stream.

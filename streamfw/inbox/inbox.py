@@ -98,7 +98,7 @@ class Inbox(Component):
     - `key`: returns the identity of a message, for example from a header of another system (default: its message id).
       None or empty: the message is always handled.
     - `keep`: how long marks are kept. It must be longer than the time after which a message may come again.
-    - `lease`: seconds until a claim of a dead process expires. It is renewed while handlers run.
+    - `lease`: seconds of an outage that a claim survives. That of a dead process expires after at most 4/3 of that.
     - `owner`: a name that this process keeps when it restarts, such as that of its pod in a StatefulSet. Then it takes
       over its own claims at once. With ``--workers``, each process needs a name of its own.
     - `scope`: apps with the same scope share their marks (default: the name of the app).
