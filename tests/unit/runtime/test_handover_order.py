@@ -1,8 +1,13 @@
-"""Order by key while a source lets its pump finish some messages."""
+"""Order by key while a source lets its pump finish some messages, or gives their keys away."""
 
 import asyncio
+from contextlib import suppress
 
-from streamfw import App, Retry, subscriber
+import pytest
+
+from streamfw import App, Batch, Retry, subscriber
+from streamfw.runtime.handover import BLOCKED
+from streamfw.unit_of_work import after_commit
 from tests.helpers import eventually
 
 
@@ -30,3 +35,60 @@ async def test_a_retry_that_falls_due_in_a_handover_is_not_overtaken():
         pump.release()
         await eventually(lambda: len(seen) == 4)
     assert seen == ["a1", "b", "a1", "a2"]
+
+
+@pytest.mark.parametrize("batch", [None, Batch(5)])
+async def test_a_cancelled_handler_that_keeps_its_key_runs_again_without_an_attempt(batch):
+    seen = []
+
+    async def work(job):
+        seen.append(job)
+        if len(seen) == 1:
+            with suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+            await asyncio.Event().wait()
+
+    async def one(job: str):
+        await work(job)
+
+    async def many(jobs: list[str]):
+        for job in jobs:
+            await work(job)
+
+    handle = subscriber("jobs", ordered_by="key", attempts=1, batch=batch)(many if batch else one)
+    async with App(handle, broker="memory://").running() as app:
+        pump = app.build().subscribers[0].pump
+        await app.publish_many("jobs", ["a1", "a2"], key_of=lambda job: job[0])
+        await eventually(lambda: seen)
+        pump.hold()
+        assert await pump.hand_over(60)
+        assert seen == ["a1"]
+        pump.release()
+        await eventually(lambda: "a2" in seen)
+    assert seen == ["a1", "a1", "a2"]
+
+
+@pytest.mark.parametrize("why", ["no order", "blocked loop", "after commit"])
+async def test_handlers_that_a_loss_does_not_cancel(why, tmp_path):
+    steps, gate = [], asyncio.Event()
+
+    async def wait():
+        steps.append("waits")
+        await gate.wait()
+        steps.append("ends")
+
+    @subscriber("jobs", ordered_by=None if why == "no order" else "key", transactional=why == "after commit")
+    async def handle(job: str):
+        await (after_commit(wait) if why == "after commit" else wait())
+
+    async with App(handle, broker=f"sqlite:///{tmp_path}/queues.db", watchdog=None).running() as app:
+        pump = app.build().subscribers[0].pump
+        await app.publish("jobs", "a1", key="a")
+        await eventually(lambda: steps)
+        if why == "blocked loop":
+            pump.handover.ticked(next_in=-2 * BLOCKED)  # so the next tick is late
+        pump.cancel_ordered(lambda _: True)
+        await asyncio.sleep(0)
+        gate.set()
+        await eventually(lambda: "ends" in steps)
+    assert steps == ["waits", "ends"]
