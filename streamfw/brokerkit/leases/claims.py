@@ -10,11 +10,12 @@ from typing import Generic
 import msgspec
 
 from streamfw.broker import Subscription
+from streamfw.brokerkit.suspects import PROCESS_DIED, cause_of_death, is_condemned, names
 from streamfw.outcome import DeadLetter, Drop
 
 from .outcomes import Outcomes
 from .rows import Claim, OpenRows, Row, RowId, new_token
-from .suspects import deliverable, is_condemned, names
+from .suspects import leading
 from .table import Table
 
 __all__ = ["Claimed", "Claims"]
@@ -168,14 +169,10 @@ class Claims(ABC, Generic[Row]):
         room = self._idle_workers + len(batch)
         dead = [d for d in batch if is_condemned(d.recovered, d.attempt, self._attempts)]
         if dead:
-            reason = (
-                "its process died, or did not renew its lease, while it was handled alone; that was beyond its "
-                f"{self._attempts} attempts"
-            )
-            await self._put_aside(dead, reason, "ProcessDied")
+            await self._put_aside(dead, cause_of_death(self._attempts), PROCESS_DIED)
             condemned = {d.id for d in dead}
             batch = [d for d in batch if d.id not in condemned]
-        count, suspects = deliverable(batch, {d.id: d.recovered for d in batch}, self._attempts, self._workers, room)
+        count, suspects = leading(batch, self._workers, room)
         if batch[count:]:
             await self.give_back(batch[count:])
         if not suspects:

@@ -110,11 +110,11 @@ class TableSource(Source, Generic[Row]):
     async def _step(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
         """Claim at most once, or wait for something to claim. Return nothing if the caller should try again."""
         loop = asyncio.get_running_loop()
-        if self.isolation.current is not None:
-            self._look = await self.isolation.wait_over() or self._look
-            return ()
         if self.isolation.waiting:
             return await self._deliver_suspects()
+        if self.isolation.current is not None or self.subscription.pump.solo.owner is not None:
+            self._look = await self.isolation.wait_over() or self._look
+            return ()
         if (grace := self._renewer.outage.grace_until - time.monotonic()) > 0:
             await self._idle(loop.time() + grace)
             return ()
@@ -133,9 +133,13 @@ class TableSource(Source, Generic[Row]):
         # A notification from here on may be too late for this claim, and causes another one.
         self._look, self._claimed_at = False, time.monotonic()
         self._signal.clear()
-        claimed = await self._claim(limit, max_bytes)
-        if self._broken_lanes:
-            await self._without_broken_lanes(claimed)
+        self.isolation.claiming = True
+        try:
+            claimed = await self._claim(limit, max_bytes)
+            if self._broken_lanes:
+                await self._without_broken_lanes(claimed)
+        finally:
+            self.isolation.claiming = False
         if self._stopped and (claimed.deliveries or claimed.suspects):
             await self._claimer.give_back([*claimed.deliveries, *claimed.suspects])
             return ()
@@ -241,8 +245,11 @@ class TableSource(Source, Generic[Row]):
         suspects = self.isolation.waiting
         if delivered := await self.isolation.deliver():
             return delivered
-        self.isolation.waiting, self._look = [], True
-        await self._claimer.give_back(suspects)
+        self._look = True
+        try:
+            await self._claimer.give_back(suspects)
+        finally:
+            self.isolation.waiting = []
         return ()
 
     async def _idle(self, until: float) -> None:
@@ -370,6 +377,10 @@ class TableSource(Source, Generic[Row]):
         """Note that a handler's own transaction has ended these rows."""
         self.out.remove(ids)
         self._after_settling()
+
+    async def commit_finished(self) -> None:
+        """See `Source.commit_finished`."""
+        await self.isolation.stand_aside()
 
     def belongs_to(self, connection: object) -> bool:
         """Return whether this connection has opened the source."""
