@@ -27,13 +27,14 @@ from itertools import count
 from logging import Logger
 from typing import Final, Generic, Protocol, TypeVar
 
-from streamfw.broker import Delivery, Subscription
+from streamfw.delivery import Delivery
 from streamfw.errors import BrokerError
 from streamfw.outcome import DeadLetter
 from streamfw.util.printable import one_line
 
 from .backoff import backoff
 from .cancellation import ended
+from .solo import Solo
 
 D = TypeVar("D", bound=Delivery)
 _D = TypeVar("_D", bound=Delivery, contravariant=True)
@@ -44,6 +45,25 @@ PROCESS_DIED: Final = "ProcessDied"
 PATIENCE = 30.0
 LOOK: Final = 0.05  # seconds between two looks at a condition that has no signal
 _BURIAL: Final = 5.0  # seconds that other messages wait for a dead letter
+
+
+class _Pump(Protocol):
+    """The part of `PumpControl` that is needed here. The contracts import this folder, so it cannot import them."""
+
+    solo: Solo
+
+    def end_unhandled(self, delivery: Delivery, outcome: DeadLetter) -> None: ...
+
+
+class _Subscription(Protocol):
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def attempts(self) -> int | None: ...
+
+    @property
+    def pump(self) -> _Pump: ...
 
 
 def is_suspect(recovered: int) -> bool:
@@ -78,7 +98,7 @@ def cause_of_death(attempts: int | None, why: str = "") -> str:
 
 
 async def bury(
-    subscription: Subscription,
+    subscription: _Subscription,
     delivery: Delivery,
     is_open: Callable[[], bool],
     pause: Callable[[], Awaitable[object]],
@@ -116,7 +136,7 @@ class Isolator(Generic[D]):
     `active`: the other handlers are stopped. The source must deliver nothing else meanwhile.
     """
 
-    def __init__(self, subscription: Subscription, evidence: Evidence[D], log: Logger) -> None:
+    def __init__(self, subscription: _Subscription, evidence: Evidence[D], log: Logger) -> None:
         self._subscription, self._evidence, self._log = subscription, evidence, log
         self.active = False
         self.needs_others = asyncio.Event()  # see `Alone`

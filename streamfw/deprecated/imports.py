@@ -54,7 +54,7 @@ _MODULES: Final = {
     "streamfw_postgres.consume.isolation": "streamfw.brokerkit.leases.suspects",
     "streamfw_postgres.consume.late_successes": "streamfw.brokerkit.leases.late_successes",
     "streamfw_postgres.consume.renewal": "streamfw.brokerkit.leases.renewal",
-    "streamfw_postgres.consume.suspects": "streamfw.brokerkit.leases.suspects",
+    "streamfw_postgres.consume.suspects": "streamfw.brokerkit.suspects streamfw.brokerkit.leases.suspects",
     "streamfw_postgres.schema.history": "streamfw_postgres.history.tables",
     "streamfw_postgres.schema.inbox": "streamfw_postgres.inbox.tables",
     "streamfw_postgres.schema.schedules": "streamfw_postgres.scheduling.tables",
@@ -86,6 +86,7 @@ _NAMES: Final = {
     "streamfw_postgres.consume.settling": {"streamfw.brokerkit.leases.outcomes": "lease_lost"},
     "streamfw_postgres.consume.statements": {"streamfw.brokerkit.leases.table": "BACK DEAD DEFER DONE RETRY"},
     "streamfw_postgres.consume.deliveries": {"streamfw.brokerkit.leases.rows": "Claim OpenRows new_token"},
+    "streamfw_postgres.sessions.settings": {"streamfw.store.time_limits": "limit_reached"},
     "streamfw_rabbit": {"streamfw_postgres": "PostgresOffsets"},
 }
 """Modules that still exist, and where some of their names went."""

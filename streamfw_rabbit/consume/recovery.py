@@ -96,7 +96,6 @@ class Recovery:
         exclusive: bool,
         commit: Callable[[], Awaitable[None]],
         renew: Callable[[RabbitDelivery], None] | None = None,
-        resume: Callable[[], None] | None = None,
     ) -> None:
         self._subscription, self.notebook = subscription, notebook
         self._worn, self._exclusive, self._commit, self._renew = worn, exclusive, commit, renew

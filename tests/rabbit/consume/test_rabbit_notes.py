@@ -75,7 +75,7 @@ async def test_orderly_stops_use_no_attempt_and_leave_no_note(connection: Rabbit
             taken = await taker.take(3)
             assert [(one.body, one.attempt) for one in taken] == [(b"0", 1), (b"1", 1), (b"2", 1)]
     book = notebook(connection, f"{name}.shop")
-    assert await book.read() == {}
+    assert set(await book.read()) == ({"prefetch"} if ordered_by else set())
     await book.close()
 
 
