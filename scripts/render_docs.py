@@ -250,19 +250,28 @@ shows the promises and exceptions of your own subscribers.
 {exceptions}
 ## Messages that kill their process
 
-After repeated crashes, streamfw runs the messages that were in work apart from all others of the app: first in
-shrinking groups, and finally one by one. Only a message that has crashed alone and has no attempt left becomes a dead
-letter, of the type `ProcessDied`. So it may get a few more deliveries than `attempts` says. Where such a message is
-delivered for ever, it turns no other message into a dead letter.
+An orderly stop and a single crash isolate nothing. A message that was in work during two crashes is a *suspect*, and
+runs apart from all other messages of the app: first in shrinking groups, and finally alone. Only a message that has
+crashed alone and has no attempt left becomes a dead letter, of the type `ProcessDied`. So it may get a few more
+deliveries than `attempts` says. Where such a message is delivered for ever, it turns no other message into a dead
+letter.
 
-- **Databases:** a message that runs apart can still send requests. Other subscribers continue while it waits for the
-  reply.
-- **RabbitMQ:** with `attempts=3` and four workers, this takes four crashes.
-- **Kafka:** this takes three crashes, or `attempts` if that is more. It takes longer with large batches, several such
-  messages, or one far behind the committed offset, and seven crashes if the handler cannot run alone, as when it sends
-  a request. Other subscribers wait for at most five minutes per message. Fast handlers are slower after a crash,
-  because offsets are committed before handlers start. That ends with the old backlog, or after 2,000 commits (200 per
-  partition, if that is more).
+The other subscribers are in the [state](observing.md) `blocked` meanwhile, which names the suspect. Their health stays
+good, because a restart would be blamed on the suspect. A suspect waits up to 30 s for running handlers. The others
+continue when it has ended, sends a request, or has run for 30 s. If the process dies after that, the suspect stays
+alone to its end next time.
+
+| broker | evidence of a crash | crashes until the dead letter, with `attempts=3` and up to 15 workers |
+| --- | --- | --- |
+| databases, Redis, `Shared` | the message's lease has ended | 3 |
+| own tables | the row's lease has ended; all its earlier attempts count as crashes, as no column tells them apart | 4 |
+| Kafka | after a first crash, a commit names each message before it begins | 3 |
+| RabbitMQ | a note names each returned message before it begins, so the first crash does not count | 4 |
+
+More workers and batches take one more crash for each factor of eight. On Kafka, a message far behind the committed
+offset takes more too, and fast handlers are slower after a crash. That ends with the old backlog, or after 2,000 commits
+(200 per partition, if that is more). On RabbitMQ, a message can end earlier near
+[the delivery limit](rabbitmq.md#the-delivery-limit).
 
 ## Features
 
