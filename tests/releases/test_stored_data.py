@@ -83,19 +83,25 @@ def test_the_tables_of_features_and_a_slot(release, database):
     assert set(got) == {"new", "tracked", "unique", "fair", "outbox", "row 2"}
 
 
+@pytest.fixture
+def store(kind, request):
+    if kind == "postgres":  # `url` configures the default broker, which is another one here
+        return f"{request.getfixturevalue('database').dsn}&auto_migrate=true"
+    return request.getfixturevalue("url")
+
+
 def in_the_store(release, program, url, *arguments):
     """Return what today's code finds in a store that the release has filled."""
-    store = f"{url}&auto_migrate=true" if url.startswith("postgres") else url
-    stored = release.then(HERE / "storing_in_a_store.py", program, "store", store, *arguments)
-    return json.loads(release.now(HERE / "storing_in_a_store.py", program, "open", store, *arguments, stdin=stored))
+    stored = release.then(HERE / "storing_in_a_store.py", program, "store", url, *arguments)
+    return json.loads(release.now(HERE / "storing_in_a_store.py", program, "open", url, *arguments, stdin=stored))
 
 
 @only("2c68d70f")
 @ON_EACH_STORE
 @pytest.mark.parametrize("apart", [False, True], ids=["as the broker", "beside the broker"])
-def test_records_of_jobs_and_open_sets(release, kind, url, apart, tmp_path):
+def test_records_of_jobs_and_open_sets(release, kind, store, apart, tmp_path):
     broker = [f"sqlite:///{tmp_path}/broker.db"] if apart else []
-    assert in_the_store(release, "jobs", url, *broker) == {
+    assert in_the_store(release, "jobs", store, *broker) == {
         "states": {"done": "done", "dead": "dead", "cancelled": "cancelled", "waiting": "waiting"},
         "result": "DONE",
         "progress": {"of": "done"},
@@ -110,8 +116,8 @@ def test_records_of_jobs_and_open_sets(release, kind, url, apart, tmp_path):
 @only("2c68d70f")
 @ON_EACH_STORE
 @pytest.mark.parametrize("case", ["same app", "another app", "new address", "set aside"])
-def test_outbox_rows_that_are_plain_delayed_and_unique(release, kind, url, case):
-    got = in_the_store(release, "outbox", url, case)
+def test_outbox_rows_that_are_plain_delayed_and_unique(release, kind, store, case):
+    got = in_the_store(release, "outbox", store, case)
     assert got["placed"] == [["kept", "k"], ["kept", "w"], ["replaced", "n"]]
     assert got["found"] == [True] * 4
     plain = [one for one in got["handled"] if one[0].startswith("plain")]
