@@ -121,13 +121,17 @@ async def test_the_database_refuses_a_commit_in_another_spelling(site):
 
 
 @on("mysql")
-async def test_a_handler_on_mysql_has_variables_and_temporary_tables(site):
+async def test_a_handler_on_mysql_has_variables_and_temporary_tables(site, mysql_server, caplog):
     async def work(n, access):
         await access.execute(f"set @number = {n}")
         await access.execute("create temporary table note select @number as id")
         await access.execute("insert into sale select id from note")
         await access.execute("drop temporary table note")
 
+    if "MariaDB" not in site.sql("select version()")[0][0]:  # MySQL needs a right, and the error names it
+        await handled(site, "raw", work, [3], attempts=1)
+        assert "the right session_variables_admin" in caplog.text
+        mysql_server.sql(f"grant session_variables_admin on *.* to {site.server.user}")
     await handled(site, "raw", work, [1, 2], attempts=1)
     assert site.sales() == [1, 2]
 
