@@ -17,6 +17,7 @@ from streamfw.brokerkit.leases.line import Line
 from streamfw.brokerkit.leases.suspects import Neighbour
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable, PublishError
+from streamfw.few_connections import FewConnections, Purpose
 from streamfw.message import Outgoing
 from streamfw.outbox.store import Emitting
 from streamfw.shared.options import Shared
@@ -106,6 +107,7 @@ class PostgresConnection(
     PostgresRateStore,
     Transactions,
     Emitting,
+    FewConnections,
     FindsTables,
     Connection,
 ):
@@ -145,6 +147,18 @@ class PostgresConnection(
         self.looking = self.shared("looking at whole queues", timeout)
         self.poller = Poller(self.shared("polling"), settings.schema, settings.poll)
         self.upkeep = Upkeep(self._renewing, self.looking, self.statements)
+        self._purpose: Purpose | None = None
+        self._create_publishers()
+        self._emitted: dict[str, Combined[Outgoing, PublishError | None]] = {}
+        self._wakes = Wakes()
+        self._channel = channel_of(settings.schema)
+        self._line, self.address = Line(), secrets.randbits(30) | 1
+        self._listener: Listener | None = None
+        self._opening = asyncio.Lock()
+        self._subscribing = WeakValueDictionary[str, asyncio.Lock]()
+
+    def _create_publishers(self) -> None:
+        settings = self.settings
         self._notifier = Notifier(self._publishes, settings.schema)
         self._publisher = PostgresPublisher(
             self._publishes,
@@ -155,13 +169,16 @@ class PostgresConnection(
         )
         self._publisher.logs, self._publisher.append_to_log = self.log_tables, self.append_to_log
         self._unique = UniqueKeys(self._publishes, statements_of(settings.schema), settings)
-        self._emitted: dict[str, Combined[Outgoing, PublishError | None]] = {}
-        self._wakes = Wakes()
-        self._channel = channel_of(settings.schema)
-        self._line, self.address = Line(), secrets.randbits(30) | 1
-        self._listener: Listener | None = None
-        self._opening = asyncio.Lock()
-        self._subscribing = WeakValueDictionary[str, asyncio.Lock]()
+
+    def use_few_connections(self, purpose: Purpose) -> None:
+        """See `FewConnections`. One session is shared, one is for transactions, and one publishes or listens."""
+        self._purpose, self.transaction_turn = purpose, asyncio.Lock()
+        self.sessions.share_one_session(self._slow, self._renewing)
+        self.own_tables.sessions.share_one_session()
+        if purpose == "relaying":
+            self._publishes.terminate()
+            self._publishes = self.shared("publishing", self.settings.command_timeout)
+            self._create_publishers()
 
     def dedicated(
         self,
@@ -227,7 +244,10 @@ class PostgresConnection(
         self.check_open()
         self._log.expect(subscriptions)
         self._database.needs_primary = True
-        warnings = [] if self.pooled else await room_warnings(self._publishes, subscriptions, self.settings)
+        few = self._purpose is not None
+        warnings = [] if self.pooled else await room_warnings(self._publishes, subscriptions, self.settings, few)
+        if self._purpose == "twin" and not self._publishes.busy:
+            self._publishes.terminate()  # it connects again when it is used
         if any(not one.elsewhere for one in subscriptions):  # others may only have the right to publish
             await self._publishes.fetch(self.statements.orphans)
             await self._connect_or_release()
@@ -397,7 +417,7 @@ class PostgresConnection(
                 source.wake()
 
     def _is_own(self, pid: int) -> bool:
-        return pid == self._publishes.pid and not self.pooled
+        return pid == self._publishes.pid and not self.pooled and self._purpose != "relaying"
 
     async def _clock_turned_back(self, seconds: float) -> None:
         log.warning("the clock of the Postgres server was set back by %.0f s; leases are shortened by as much", seconds)

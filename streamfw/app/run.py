@@ -35,6 +35,7 @@ from streamfw.util.printable import error_text
 
 from .backlogs import Backlogs
 from .groups import create_group
+from .publishing_only import spare_connections
 
 __all__ = ["AppRun", "subscribers_named"]
 
@@ -202,6 +203,7 @@ class AppRun:
 
     async def _connect(self, stack: AsyncExitStack, name: str, broker: Broker) -> Connection:
         connection = await stack.enter_async_context(broker.connect())
+        spare_connections(self._built, self._settings, name, connection)
         if self._on_connect is not None:
             self._on_connect(name, connection)
         return connection

@@ -28,6 +28,7 @@ from streamfw.errors import (
     Rejected,
     Unavailable,
 )
+from streamfw.failures.publishes import caused
 from streamfw.inbox.marks import Marks, MarkStore
 from streamfw.limit import Rates, RateStore
 from streamfw.message import Message, Outgoing, Unique
@@ -256,7 +257,7 @@ class SqlConnection(
                 return [*await self._stored(messages[:half]), *await self._stored(messages[half:])]
             kind = OutcomeUnknown if failure == "cut" else Rejected if failure == "refused" else Unavailable
             why = f"{_HELD}: {error}" if alone is not None and failure == "locked" else str(error)
-            return [kind(why, name=one.name, message_id=one.message_id) for one in messages]
+            return [caused(kind(why, name=one.name, message_id=one.message_id), error) for one in messages]
         self.wake([message.name for message in messages])
         return answers
 
