@@ -19,9 +19,10 @@ from typing import Final, cast
 
 from streamfw.broker import Connection, Delivery, Health, Position, PumpControl, Settlement, Source, Subscription
 from streamfw.brokerkit.leases.line import pause_without_worker
-from streamfw.brokerkit.leases.suspects import Isolation, deliverable, is_condemned, names
+from streamfw.brokerkit.leases.suspects import Isolation, leading
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.brokerkit.signal import Signal
+from streamfw.brokerkit.suspects import PROCESS_DIED, cause_of_death, is_condemned, names
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerError, LeaseLost, SettleError, Unsupported
 from streamfw.message import Outgoing, dead_letter_headers
@@ -189,7 +190,7 @@ class SharedSource(Source):
                 await self._bury(one)
             return ()
         room = self._idle_hands + len(batch)
-        count, suspects = deliverable(batch, {one.id: one.recovered for one in batch}, attempts, self._hands, room)
+        count, suspects = leading(batch, self._hands, room)
         self._release(batch[count:])
         if not suspects:
             return batch[:count]
@@ -200,10 +201,7 @@ class SharedSource(Source):
     async def _bury(self, one: SharedDelivery) -> None:
         """End a message that has killed its process. If its letter is refused, it pauses and holds its key."""
         target, group = self.subscription.dead_letter, self.subscription.group
-        reason = (
-            "its process died, or did not renew its lease, while it was handled alone; that was beyond its "
-            f"{self.subscription.attempts} attempts"
-        )
+        reason = cause_of_death(self.subscription.attempts)
         errors: list[Exception] = []
         outcome = DeadLetter(reason)
         try:
@@ -212,7 +210,7 @@ class SharedSource(Source):
             errors.append(error)
         if target is not None and not errors:
             origin = (self.name, group, one.attempt, one.origin_headers())
-            headers = dead_letter_headers(one.headers, reason, "ProcessDied", *origin, outcome.details)
+            headers = dead_letter_headers(one.headers, reason, PROCESS_DIED, *origin, outcome.details)
             letter = Outgoing(
                 name=target, body=one.body, message_id=one.message_id, key=one.key, headers=headers, stored=True
             )
