@@ -59,6 +59,7 @@ DIFFERENCES: Final[Mapping[str, Mapping[str, str]]] = {
     },
     "long handlers": {
         "kafka": "may be repeated in another process if they run for over rebalance_drain (1 s) in a rebalance",
+        "amqp, ordered": "may run for any time; from RabbitMQ 4.3 on they are repeated after consumer_timeout",
         "amqp": "are repeated after consumer_timeout (30 minutes)",
         USUAL: "may run for any time",
     },

@@ -144,8 +144,12 @@ class SqlConnection(
         """See `FindsTables.has_table`."""
         if (inserts := self.standard.inserts) is None:
             return False
+
+        async def look(session: Session) -> None:
+            await inserts.read_layout(session, table)
+
         try:
-            await self.database.read(lambda session: inserts.read_layout(session, table))
+            await self.database.read(look)
         except BrokerRefused as error:
             if error.transient:
                 raise
