@@ -13,7 +13,6 @@ Theory of operation
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
 import secrets
@@ -39,6 +38,7 @@ __all__ = ["Answer", "Held", "is_left", "is_of_name"]
 GRACE = 6.0  # seconds for which a left row holds back all names
 _TURN: Final = 30.0  # seconds until the turn of a killed process ends
 _SOON: Final = 0.05  # seconds
+_REST: Final = 10  # times the duration of a list, so that a backlog takes a tenth of a process
 Answer = PublishError | DeadLetter | None
 
 
@@ -103,6 +103,7 @@ class Held:
         self._token = secrets.randbits(30) | 1
         self._refused: dict[int, _Refusal] = {}
         self._retries, self._retry_at, self._newest = 0, 0.0, 0
+        self._listing = 0.0  # seconds that the last list of many rows took
         self._signal = Signal()
         self._woken = self._stopping = False
         self.reason: str | None = None
@@ -135,12 +136,18 @@ class Held:
                 self.reason, is_busy = self._trouble.text, False
                 self._retry_at, self.count = time.monotonic() + longest, self.count or 1
             pause = _SOON if is_busy else min(2 * pause, longest)
-            if not self._stopping:
-                await asyncio.sleep(min(time.monotonic() - began, 1.0))  # leaves the turn to the others
+            await self._rest(max(min(time.monotonic() - began, 1.0), min(_REST * self._listing, _TURN)))
+
+    async def _rest(self, seconds: float) -> None:
+        """Leave the turn to the others, and the store to other work. Only `stop` ends this pause early."""
+        until = time.monotonic() + seconds
+        while not self._stopping and (left := until - time.monotonic()) > 0:
+            await self._signal.wait_for(left)
 
     async def _go_through(self) -> bool:
         """Send the rows that are due. Return whether there were new ones, or another relay had the turn."""
         queues = (await self._sharing.look()).held
+        began = time.monotonic()
         listed = await self._store.listed(queues) if queues else ()
         rows = [_Row(row_id, queue.removesuffix(LEFT), key) for row_id, queue, key in listed]
         self._refused = {row.id: self._refused[row.id] for row in rows if row.id in self._refused}
@@ -148,6 +155,7 @@ class Held:
         retries = not self._refused or time.monotonic() >= self._retry_at
         self._retries = self._retries if self._refused else 0
         due = self._due(rows, retries)
+        self._listing = (time.monotonic() - began) if len(rows) > self._outbox.batch else 0.0
         is_busy = bool(rows) and rows[-1].id != self._newest
         self._newest = rows[-1].id if rows else 0
         if due and not await self._in_turn(due, sorted({self._sharing.target_queue(one) for one in queues})):
