@@ -343,36 +343,61 @@ def random_cases(seed, count, given=None):
     return found
 
 
-_PAIRED = [axis for axis in AXES if axis not in ("second", "third", "target")]
+# `make test` pairs these values. A deploy is a join and a leave, and each case begins as one without an event.
+_PLAIN = {"second": "none", "third": "none", "pace": "quick", "peer": "none", "change": "none", "target": "none"}
+_PAIRED = {axis: values for axis, values in AXES.items() if axis not in _PLAIN}
+_PAIRED["event"] = [event for event in AXES["event"] if event not in ("none", "join", "leave")]
+# These values make a case long, so `make test` pairs each with few others. `make soak` pairs them with all.
+_SPARSE = [
+    ((other, known), (axis, value))
+    for other, axis in (("source", "pace"), ("event", "pace"), ("source", "peer"), ("source", "change"))
+    for known, value in product(_PAIRED[other], AXES[axis][1:])
+]
 
 
 def pairs_of(case):
-    """An event counts at any place of the history. A target is paired only by `make soak`."""
-    events = case.events or ["none"]
-    histories = ([(axis, event if axis == "event" else getattr(case, axis)) for axis in _PAIRED] for event in events)
-    return {pair for values in histories for pair in combinations(values, 2)}
+    """Return those pairs of a case that `pairwise` must cover."""
+    values = case._asdict()
+    paired = [(axis, values[axis]) for axis in _PAIRED if values[axis] in _PAIRED[axis]]
+    return {*combinations(paired, 2), *(pair for pair in _SPARSE if dict(pair).items() <= values.items())}
 
 
 def pairwise():
-    """Return cases that cover every pair of values among the cases that build."""
+    """Return cases that cover every pair of `pairs_of` among the cases that build."""
     rng = random.Random(1)
-    columns = [axis for axis in _PAIRED if axis != "event"]
 
     def open_to(row):
-        return _narrowed(_choices(dict(zip(columns, row, strict=False))), _EXCLUDED) is not None
+        return _narrowed(_choices(_PLAIN | dict(zip(_PAIRED, row, strict=False))), _EXCLUDED) is not None
 
-    rows = AllPairs([AXES[axis] for axis in columns], filter_func=open_to)
-    found = [_with_a_history(dict(zip(columns, row, strict=True)), rng) for row in rows]
+    rows = AllPairs(list(_PAIRED.values()), filter_func=open_to)
+    found = [Case(**dict(zip(_PAIRED, row, strict=True))) for row in rows]
     # With a filter, the library stops at its first row without a new pair. The remaining pairs get cases here.
     covered = set().union(*map(pairs_of, found))
-    every = (((a, x), (b, y)) for a, b in combinations(_PAIRED, 2) for x, y in product(AXES[a], AXES[b]))
-    missing = [pair for pair in every if pair not in covered and completed(dict(pair), rng)]
+    every = (((a, x), (b, y)) for a, b in combinations(_PAIRED, 2) for x, y in product(_PAIRED[a], _PAIRED[b]))
+    missing = [pair for pair in every if pair not in covered and completed(_PLAIN | dict(pair), rng)]
     while missing:
-        given = {}
+        given = dict(_PLAIN)
         for pair in missing:
             if all(given.get(axis, value) == value for axis, value in pair) and completed(given | dict(pair), rng):
                 given |= dict(pair)
-        found.append(completed({"second": "none"} | given, rng))
+        found.append(completed(given, rng))
         covered = pairs_of(found[-1])
         missing = [pair for pair in missing if pair not in covered]
+    for pair in _SPARSE:
+        if not any(dict(pair).items() <= case._asdict().items() for case in found):
+            _add_sparse(pair, found, rng)
     return found
+
+
+def _add_sparse(pair, found, rng):
+    """Give the pair to a plain case if one can take it, and otherwise to a new case."""
+    (other, known), (axis, value) = pair
+    for place, case in enumerate(found):
+        changed = case._replace(**{axis: value})
+        fits = getattr(case, other) == known and _PLAIN.items() <= case._asdict().items()
+        if fits and not any(map(changed.matches, _EXCLUDED)):
+            found[place] = changed
+            return
+    given = {name: default for name, default in _PLAIN.items() if name != "target"}
+    if case := completed(given | dict(pair), rng):
+        found.append(case)

@@ -5,9 +5,10 @@ import gc
 import pickle
 import subprocess
 import sys
+import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, asynccontextmanager, closing
 from pathlib import Path
 
 import asyncpg
@@ -17,7 +18,7 @@ from .cases import random_cases
 from .ledger import CURRENT, Ledger, LogToLedger
 from .site import site_of
 
-AT_ONCE, PATIENCE = 6, 60.0  # more cases at once only poll for longer, on two cores
+AT_ONCE, PATIENCE = 8, 60.0
 _WORKER = [sys.executable, "-c", f"from {__name__} import work; work()"]
 
 
@@ -65,16 +66,42 @@ def work():
     asyncio.run(_work(*pickle.load(sys.stdin.buffer)))
 
 
+class _Room:
+    """Admits a case only while the event loop has time for it. Otherwise more cases only poll for longer."""
+
+    def __init__(self, most):
+        self._most, self._inside, self._door = most, 0, asyncio.Lock()
+
+    @asynccontextmanager
+    async def entered(self):
+        async with self._door:
+            while self._inside and (await _lag() > 0.1 or self._inside >= self._most):
+                pass
+            self._inside += 1
+        try:
+            yield
+        finally:
+            self._inside -= 1
+
+
+async def _lag():
+    """Return the seconds by which ten short sleeps are late together."""
+    began = time.monotonic()
+    for _ in range(10):
+        await asyncio.sleep(0.1)
+    return time.monotonic() - began - 1
+
+
 async def _work(jobs, servers, at_once, patience):
     from .replicas import note_crash  # only workers pay for the imports of all drivers
     from .scenario import Scenario
 
     gc.freeze()
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(4 * at_once))
-    room = asyncio.Semaphore(at_once)
+    room = _Room(at_once)
 
     async def one(case, path):
-        async with room:
+        async with room.entered():
             with closing(Ledger(path)) as ledger:
                 CURRENT.set(ledger)
                 ledger.note("case", text=str(case))

@@ -26,7 +26,7 @@ ONCE_BROKEN = [  # these need more than two values
     "source=kafka event=join pace=slow workers=8 order=key",
     "source=lease event=blip second=blip workers=8 order=key",
     "source=rabbit using=asyncpg outbox=table neighbours=login",
-    "source=lease change=move target=redis outbox=table neighbours=group store=db",
+    "source=lease event=deploy second=kill third=pause pace=slow workers=8 limit=running",
 ]
 
 
