@@ -17,10 +17,10 @@ from streamfw.brokerkit.leases.line import Line
 from streamfw.brokerkit.leases.suspects import Neighbour
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable, PublishError
-from streamfw.few_connections import FewConnections, Purpose
 from streamfw.message import Outgoing
 from streamfw.outbox.store import Emitting
 from streamfw.shared.options import Shared
+from streamfw.store.few_connections import FewConnections, Purpose
 from streamfw.store.transactions import Transactions
 from streamfw.tables import QueueTable
 from streamfw.tables.decoding import RowBodies

@@ -5,8 +5,8 @@ from __future__ import annotations
 from streamfw.broker import Connection
 from streamfw.build.built import Built
 from streamfw.config.settings import Settings
-from streamfw.few_connections import FewConnections
 from streamfw.outbox.relay import Relay
+from streamfw.store.few_connections import FewConnections
 
 __all__ = ["spare_connections"]
 

@@ -146,9 +146,9 @@ class Held:
 
     async def _go_through(self) -> bool:
         """Send the rows that are due. Return whether there were new ones, or another relay had the turn."""
-        queues = (await self._sharing.look()).held
+        targets = sorted(set(map(self._sharing.target_queue, (await self._sharing.look()).held)))
         began = time.monotonic()
-        listed = await self._store.listed(queues) if queues else ()
+        listed = await self._store.listed(targets) if targets else ()  # with queues that the look has missed
         rows = [_Row(row_id, queue.removesuffix(LEFT), key) for row_id, queue, key in listed]
         self._refused = {row.id: self._refused[row.id] for row in rows if row.id in self._refused}
         self.count = len(rows)
@@ -158,7 +158,7 @@ class Held:
         self._listing = (time.monotonic() - began) if len(rows) > self._outbox.batch else 0.0
         is_busy = bool(rows) and rows[-1].id != self._newest
         self._newest = rows[-1].id if rows else 0
-        if due and not await self._in_turn(due, sorted({self._sharing.target_queue(one) for one in queues})):
+        if due and not await self._in_turn(due, targets):
             is_busy = True
         elif due and retries:
             self._retries += 1

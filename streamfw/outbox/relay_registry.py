@@ -35,8 +35,8 @@ class HeldRows(ABC):
     """Reads and removes the rows of queues that have no subscriber; see `held`. Every method raises `BrokerError`."""
 
     @abstractmethod
-    async def listed(self, queues: Sequence[str]) -> Sequence[tuple[int, str, str | None]]:
-        """Return the id, queue and key of all rows in one snapshot, the oldest first."""
+    async def listed(self, targets: Sequence[str]) -> Sequence[tuple[int, str, str | None]]:
+        """Return the id, queue and key of all rows in the queues ``<target>.*``, in one snapshot, the oldest first."""
 
     @abstractmethod
     async def read(self, ids: Sequence[int]) -> Mapping[int, Message]:

@@ -30,9 +30,9 @@ from streamfw.administration import Administration
 from streamfw.broker import Connection, Subscription
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerUnavailable
-from streamfw.few_connections import own_transaction
 from streamfw.message import Headers, Message, Outgoing, dead_letter_headers
 from streamfw.outcome import ACK, DeadLetter
+from streamfw.store.few_connections import own_transaction
 from streamfw.util.clock import wall_time
 
 from .outbox import SORTED, aged, name_of, origin_of

@@ -173,11 +173,13 @@ class SqlRelays(RelayRegistry, HeldRows):
         """See `RelayRegistry.held`."""
         return self
 
-    async def listed(self, queues: Sequence[str]) -> Sequence[tuple[int, str, str | None]]:
+    async def listed(self, targets: Sequence[str]) -> Sequence[tuple[int, str, str | None]]:
         """See `HeldRows.listed`."""
         sql = "select m.id, c.queue, message_key from streamfw_message m join streamfw_consumer c "
-        sql += f"on c.id = m.consumer where c.queue in ({slots(queues)}) order by m.id"
-        return [(row[0], row[1], row[2]) for row in await self._database.rows(sql, list(queues))]
+        ranges = " or ".join(["(c.queue > ? and c.queue < ?)"] * len(targets))
+        bounds = [f"{target}{end}" for target in targets for end in "./"]
+        rows = await self._database.rows(f"{sql}on c.id = m.consumer where {ranges} order by m.id", bounds)
+        return [(row[0], row[1], row[2]) for row in rows]
 
     async def read(self, ids: Sequence[int]) -> Mapping[int, Message]:
         """See `HeldRows.read`."""

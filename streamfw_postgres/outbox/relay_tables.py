@@ -89,10 +89,11 @@ gone as (
 insert into {schema}.message (consumer, created_at, message_id, key, headers, body)
 select d.id, g.created_at, g.message_id, g.key, g.headers, g.body from gone g, destination d order by g.id"""
 
-# $1 queues.
+# $1 the queues of targets.
 LIST_SQL: Final = """
-select m.id, c.queue, m.key from {schema}.consumer c
-join {schema}.message m on m.consumer = c.id and m.run_at is null where c.queue = any($1::text[]) order by m.id"""
+select m.id, c.queue, m.key from {schema}.consumer c cross join lateral (
+  select id, key from {schema}.message where consumer = c.id and run_at is null offset 0) m
+where exists (select from unnest($1::text[]) t where starts_with(c.queue, t || '.')) order by m.id"""
 
 # $1 ids.
 READ_SQL: Final = """

@@ -66,9 +66,9 @@ class PostgresRelayRegistry(RelayRegistry, HeldRows):
         """See `RelayRegistry.held`."""
         return self
 
-    async def listed(self, queues: Sequence[str]) -> Sequence[tuple[int, str, str | None]]:
+    async def listed(self, targets: Sequence[str]) -> Sequence[tuple[int, str, str | None]]:
         """See `HeldRows.listed`."""
-        return [(row[0], row[1], row[2]) for row in await self._slow.fetch(placed(LIST_SQL, self._schema), queues)]
+        return [(row[0], row[1], row[2]) for row in await self._slow.fetch(placed(LIST_SQL, self._schema), targets)]
 
     async def read(self, ids: Sequence[int]) -> Mapping[int, Message]:
         """See `HeldRows.read`."""

@@ -20,11 +20,10 @@ from streamfw_mysql import MySqlBroker
 from streamfw_postgres import PostgresBroker
 from streamfw_sqlite import SqliteBroker
 from tests.helpers import eventually
-from tests.kafka.kafka_kit import login_url
+from tests.kafka.kafka_kit import read
 from tests.services import kafka as kafka_services
 
 QUICK = Backoff(first=0.02, max=0.1)
-SOAK = pytest.mark.soak
 AUTHORIZER = "org.apache.kafka.metadata.authorizer.StandardAuthorizer"
 SLOTS = "from pg_replication_slots where database = current_database()"
 
@@ -252,21 +251,6 @@ def redis_logins(own_redis):
     return *(f"redis://{name}:secret@127.0.0.1:{own_redis.port}" for name in "ab"), own_redis.url
 
 
-@pytest.fixture
-async def kafka_logins(services_directory):
-    settings = {"authorizer.class.name": AUTHORIZER, "allow.everyone.if.no.acl.found": "true"}
-    with kafka_services.own(kafka_services.ONE, services_directory, settings=settings) as server:
-        kafka = server.facts
-        logins = [kafka.logins["PLAIN"], kafka.logins["SCRAM-SHA-256"]]
-        for name, login in zip("ab", logins, strict=True):
-            await kafka.create_topic(name, partitions=1)
-            users = ["--allow-principal", f"User:{login.user}", "--allow-principal", "User:ANONYMOUS"]
-            told = ["--bootstrap-server", kafka.bootstrap, "--add", "--topic", name, *users]
-            done = await asyncio.to_thread(kafka_services.java_tool, "org.apache.kafka.tools.AclCommand", *told)
-            assert done.returncode == 0, done.stderr
-        yield *(login_url(kafka.sasl, login) for login in logins), KafkaBroker(kafka.url, create_topics=True)
-
-
 def tables():
     return {name: QueueTable(name, id="id", name=name, payload="payload", key="lane", form="rowlock") for name in "ab"}
 
@@ -304,7 +288,7 @@ def logins(server, request, migrated):
     return request.getfixturevalue(f"{server}_logins")
 
 
-@pytest.mark.parametrize("server", ["rabbit", "redis", "postgres", "mysql", pytest.param("kafka", marks=SOAK)])
+@pytest.mark.parametrize("server", ["rabbit", "redis", "postgres", "mysql"])
 async def test_neighbours_with_their_own_logins(server, logins, sqlite_site):
     (*brokers, reading), got = logins, set()
 
@@ -327,7 +311,7 @@ async def test_neighbours_with_their_own_logins(server, logins, sqlite_site):
         assert lacks_right(refusal), refusal
 
 
-@pytest.mark.parametrize("server", ["rabbit", "kafka"])
+@pytest.mark.parametrize("server", ["rabbit", pytest.param("kafka", marks=pytest.mark.soak)])
 async def test_orders_ship_although_nobody_reads_their_event(server, sqlite_site, request):
     url, shipped, placed = request.getfixturevalue(server).url, [], []
     orders, event, step = (f"{name}-{secrets.token_hex(4)}" for name in ("orders", "placed", "ship"))
@@ -356,3 +340,26 @@ async def test_orders_ship_although_nobody_reads_their_event(server, sqlite_site
             await eventually(lambda: len(shipped) == 30 and event in problem(app), 60)
             async with App(note, broker=broker(True)).running():
                 await eventually(lambda: len(placed) == 30 and app.health().ok, 60)
+
+
+@pytest.mark.soak
+async def test_a_row_waits_for_a_right_on_kafka(services_directory, sqlite_site):
+    settings = {"authorizer.class.name": AUTHORIZER, "allow.everyone.if.no.acl.found": "true"}
+    with kafka_services.own(kafka_services.ONE, services_directory, settings=settings) as server:
+        kafka = server.facts
+
+        async def change(*action):
+            told = ("--bootstrap-server", kafka.bootstrap, *action, "--topic", "a", "--deny-principal", "User:*")
+            done = await asyncio.to_thread(kafka_services.java_tool, "org.apache.kafka.tools.AclCommand", *told)
+            assert done.returncode == 0, done.stderr
+
+        for name in "ab":
+            await kafka.create_topic(name, partitions=1)
+        await change("--add")
+        async with sqlite_site.app(kafka.url).running() as app:
+            await publish(app, "ab", keys="x")
+            await eventually(lambda: "lacks a right" in problem(app) and "; 2 messages wait" in problem(app), 60)
+            assert [one.value for one in await read(kafka, "b")] == [b"0", b"1"]
+            await change("--remove", "--force")
+            await eventually(lambda: not problem(app), 60)
+            assert [one.value for one in await read(kafka, "a")] == [b"0", b"1"]

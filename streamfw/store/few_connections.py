@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from typing import Literal
 
-from .broker import Connection, UnitOfWork
-from .contract import Contract
-from .store.transactions import Transactions
+from streamfw.contract import Contract
+
+from .transactions import Transactions, UnitOfWork
 
 __all__ = ["FewConnections", "Purpose", "own_transaction"]
 
@@ -28,8 +28,8 @@ class FewConnections(Contract):
 
 
 @asynccontextmanager
-async def own_transaction(store: Connection) -> AsyncIterator[UnitOfWork]:
-    """Begin a short transaction of streamfw itself, outside of any handler's."""
+async def own_transaction(store: object) -> AsyncIterator[UnitOfWork]:
+    """Begin a short transaction of streamfw itself on the connection `store`, outside of any handler's."""
     turn = store.transaction_turn if isinstance(store, FewConnections) else nullcontext()
     async with turn, Transactions.of(store).transaction() as unit:
         yield unit
