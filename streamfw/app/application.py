@@ -488,12 +488,12 @@ class App:
         """
         if self._current is not None:
             return await create_groups(self.build(), self._current.connections)
-        return await create_groups(await self._located(), {})
+        return await create_groups(self._with_tables_in_store(await tables_in_store(self.build())), {})
 
-    async def _located(self) -> Built:
-        """Return the build, after asking the servers for the tables in doubt. Raises `BrokerError`."""
+    def _with_tables_in_store(self, found: set[str]) -> Built:
+        """Return the build in which these tables, which were in doubt, are in the store."""
         built = self.build()
-        if not built.tables.in_doubt or not (found := await tables_in_store(built)):
+        if not found:
             return built
         with self._lock.here():
             self._tables_in_store |= found
@@ -532,7 +532,8 @@ class App:
             self._current = current = new_run(built)
         try:
             if built.tables.in_doubt:
-                self._current = current = new_run(await current.before_start("looking for its tables", self._located))
+                found = await current.before_start("looking for its tables", partial(tables_in_store, built))
+                self._current = current = new_run(self._with_tables_in_store(found))
             async with current.running():
                 yield self
         finally:

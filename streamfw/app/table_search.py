@@ -14,7 +14,8 @@ logger = logging.getLogger("streamfw")
 
 async def tables_in_store(built: Built) -> set[str]:
     """Return the tables in doubt that the store has and the default broker lacks. Raises `BrokerError`."""
-    assert built.store is not None
+    if built.store is None or not built.tables.in_doubt:
+        return set()
     async with built.brokers[built.store].connect() as store:
         candidates = [one for one in built.tables.in_doubt if await FindsTables.of(store).has_table(one)]
     if not candidates:

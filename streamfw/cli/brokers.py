@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from streamfw.administration import Administration
 from streamfw.app import App
+from streamfw.app.table_search import tables_in_store
 from streamfw.broker import Broker, Connection, Subscription
 from streamfw.brokerkit.option_errors import near
 from streamfw.build.built import Built
@@ -76,7 +77,7 @@ def built_of(url: str | None, app: str | None, whole: bool = False) -> Built:
         loaded.use(url)
     built = loaded.build()
     if built.tables.in_doubt and not any(map(missing_data, built.brokers.values())):
-        return asyncio.run(loaded._located())
+        return loaded._with_tables_in_store(asyncio.run(tables_in_store(built)))
     return built
 
 
