@@ -265,11 +265,20 @@ async def _stopped(producer: AIOKafkaProducer) -> None:
     except Exception as error:  # the producer was given up anyway
         log.debug("a transactional producer did not stop: %r", error)
     finally:
+        _fail_transaction(producer)
         await producer.client.close()
-        # Read the exception of an abandoned transaction, because asyncio would report it otherwise.
-        waiter = producer._txn_manager and producer._txn_manager._transaction_waiter
-        if waiter is not None and waiter.done() and not waiter.cancelled():
-            waiter.exception()
+
+
+def _fail_transaction(producer: AIOKafkaProducer) -> None:
+    """Make a commit or an abort on a stopped producer fail. aiokafka would let it wait for ever."""
+    manager = producer._txn_manager
+    if manager is None or manager._transaction_waiter is None:
+        return
+    earlier = manager._transaction_waiter
+    manager.fatal_error(KafkaError("its producer was stopped"))
+    for waiter in (earlier, manager._transaction_waiter):
+        if not waiter.cancelled():
+            waiter.exception()  # or asyncio would report it
 
 
 class KafkaTransaction(UnitOfWork):

@@ -1,4 +1,4 @@
-"""An ordered member that cannot reach the server. tests/guarantees has the same for the other brokers."""
+"""Handlers whose partitions leave their process. tests/guarantees has the promises of all brokers."""
 
 import asyncio
 
@@ -7,7 +7,7 @@ import pytest
 from streamfw import App, subscriber
 from streamfw_kafka import KafkaBroker
 from tests.helpers import eventually
-from tests.kafka.kafka_apps import QUICK, fill, numbers, topic
+from tests.kafka.kafka_apps import QUICK, app_of, fill, filled, numbers, source_of, topic
 
 
 @pytest.mark.soak
@@ -41,3 +41,22 @@ async def test_a_member_ends_its_handlers_before_its_session(own_kafka, replaced
         proxy.resume()
         await eventually(lambda: ("end", 2) in steps)
     assert steps[:8] == [(step, number) for number in (0, 0, 1, 2) for step in ("begin", "end")]
+
+
+async def test_a_transaction_whose_partition_has_moved_frees_its_worker(kafka):
+    name, gate, begun = await filled(kafka, 2), asyncio.Event(), []
+
+    def new_app():
+        @subscriber(name, transactional=True, workers=2)
+        async def handle(number: int) -> None:
+            begun.append(number)
+            await gate.wait()
+
+        return app_of(kafka, handle, rebalance_drain=0.0, session_timeout=60.0)
+
+    async with new_app().running() as first:
+        await eventually(lambda: len(begun) == 2)
+        async with new_app().running():
+            await eventually(lambda: len(begun) == 3 and not source_of(first)._opening.transactions._ending)
+            gate.set()
+            await eventually(lambda: not first.build().subscribers[0].pump.worker_pool.running)
