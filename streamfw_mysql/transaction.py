@@ -47,6 +47,11 @@ _LIMITS: Final = ("wait_timeout", *_OF_MARIADB)
 _SESSION: Final = f"""select connection_id() + 0, substring_index(user(), '@', 1),
   @@wait_timeout /*M! , @@{", @@".join(_OF_MARIADB)} */"""
 _ENDED: Final = (1305, 1399, 1402, 1614)  # no savepoint; refused in an XA transaction; that was rolled back
+_DETACHED_XA: Final = 4091
+_NO_TEMPORARY_TABLES: Final = (
+    "MySQL: the server refuses temporary tables in a handler's XA transaction: give the user the right "
+    "session_variables_admin and restart the app, or set xa_detach_on_prepare=off on the server"
+)
 _NOT_YOURS: Final = (
     "the transaction of the message ended within its handler, by a deadlock or a statement: do not begin, commit, "
     "roll back or run DDL in it, and let the error of a deadlock leave the handler"
@@ -211,6 +216,8 @@ class HandlerTransaction(LongTransaction):
             return limit
         if self._link is not None and self._link.broken and number(error.__cause__ or error):
             return BrokerUnavailable(f"MySQL: the connection of a handler's transaction was lost: {error!r:.300}")
+        if number(error.__cause__ or error) == _DETACHED_XA:
+            return BrokerRefused(_NO_TEMPORARY_TABLES)
         return BrokerRefused(_NOT_YOURS) if number(error.__cause__ or error) in _ENDED[1:] else None
 
     async def run(self, work: Work[T], first: tuple[str, ...] = (), last: tuple[str, ...] = ()) -> T:
