@@ -28,7 +28,8 @@ from .workers import CANCEL_EVERY
 
 __all__ = ["Handover"]
 
-BLOCKED: Final = 1.0  # seconds by which a timer is late if the event loop was blocked
+BLOCKED: Final = 0.75  # seconds by which a timer is late if the event loop was blocked
+_BEAT: Final = 0.25  # seconds; so every block is noticed that can end the shortest lease
 AFTERMATH: Final = 5.0  # seconds after that in which a source notices the loss
 _LOOK: Final = 0.01  # seconds between two looks at cancelled handlers
 
@@ -38,19 +39,42 @@ class Handover:
 
     def __init__(self, slots: set[Slot], ordered: bool, clock: Callable[[], float]) -> None:
         self._slots, self._ordered, self._clock = slots, ordered, clock
-        self._tick_due, self._unblocked_at = math.inf, -math.inf
+        self._tick_due = self._beat_due = math.inf
+        self._unblocked_at = -math.inf
+        self.is_unwatched = ordered
+        """Whether `watch` has to be called when messages arrive."""
 
     def ticked(self, next_in: float) -> None:
         """Note a timer of the pump, and the seconds until its next one."""
+        self._tick_due = self._look_for_block() + next_in
+        if self.is_unwatched and self._is_busy:
+            self.watch()
+
+    def watch(self) -> None:
+        """Look for blocks of the event loop more often, as long as handlers run."""
+        self.is_unwatched, self._beat_due = False, self._clock() + _BEAT
+        asyncio.get_running_loop().call_later(_BEAT, self._beat)
+
+    def _beat(self) -> None:
+        self._look_for_block()
+        self.is_unwatched, self._beat_due = True, math.inf
+        if self._is_busy:
+            self.watch()
+
+    @property
+    def _is_busy(self) -> bool:
+        return any(slot.busy for slot in self._slots)
+
+    def _look_for_block(self) -> float:
+        """Note whether a timer is late, and return the time."""
         now = self._clock()
-        if now > self._tick_due + BLOCKED:
+        if now > min(self._tick_due, self._beat_due) + BLOCKED:
             self._unblocked_at = now
-        self._tick_due = now + next_in
+        return now
 
     def cancel(self, gone: Callable[[Delivery], bool]) -> None:
         """See `PumpControl.cancel_ordered`."""
-        now = self._clock()
-        if now > self._tick_due + BLOCKED or now < self._unblocked_at + AFTERMATH:
+        if self._look_for_block() < self._unblocked_at + AFTERMATH:
             return
         for slot in self._running(gone):
             self._begin_cancelling(slot)

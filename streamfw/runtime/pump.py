@@ -302,6 +302,8 @@ class Pump(Control):
             if self._ticker is None:
                 self._ticker = asyncio.get_running_loop().call_later(TICK, self._tick)
                 self.handover.ticked(TICK)
+            if self.handover.is_unwatched:
+                self.handover.watch()
             count = len(batch)
             self.in_flight += count
             counters.fetched += count
