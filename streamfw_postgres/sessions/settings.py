@@ -15,6 +15,7 @@ from typing import Any, Final, Literal, TypeAlias
 import asyncpg
 from asyncpg.transaction import Transaction
 
+from streamfw.deprecated.imports import keep_names
 from streamfw.errors import BrokerUnavailable
 from streamfw.store.watch import StatementWatch
 
@@ -209,3 +210,6 @@ def _ms(seconds: float) -> str:
 
 def _escaped(value: str) -> str:
     return value.replace("'", "''")
+
+
+keep_names(__name__)
