@@ -12,6 +12,7 @@ from collections import Counter
 from contextlib import suppress
 from dataclasses import asdict
 
+from streamfw.brokerkit.leases.term import term_of
 from streamfw.errors import BrokerError
 from streamfw.shared import snapshots
 from streamfw.shared.inspection import inspecting
@@ -53,7 +54,7 @@ def judge(entries, published, faults, lapsed):
                 kind
                 for kind, victim, start, end in faults
                 if victim in (who, None) or (kind, victim) == (SUSPENDED, late)
-                if kind not in (LEFT, PAUSED) and start < at and then < end + LEASE
+                if kind not in (LEFT, PAUSED) and start < at and then < end + term_of(LEASE)
             ] + ["lease ended"] * bool({who, process} & lapsed)
             if causes and attempt != before:
                 found.duplicates[causes[0]] += 1
@@ -114,7 +115,7 @@ class Run:
             await members.gone()
             await asyncio.sleep(0.3)
         elif kind in (PAUSED, SUSPENDED):
-            await members.stand_still(victim, 0.6 if kind == PAUSED else LEASE + 0.5)
+            await members.stand_still(victim, 0.6 if kind == PAUSED else term_of(LEASE) + 0.5)
         else:
             victim = None
             if kind == CUT:

@@ -19,6 +19,9 @@ async def assert_runs_once(cell, link, outage, after):
     await link.fail()
     await asyncio.sleep(outage)
     await link.heal()
+    await cell.until("all members work again", lambda: all(cell.states().values()))
+    await cell.fence()
+    await cell.start()  # it claims at once, so it finds any lease that has ended
     await cell.fence()
     await cell.stay_quiet()
     cell.open_gate()

@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from streamfw import App, Backoff, Message, subscriber
+from streamfw.brokerkit.leases.term import term_of
 from streamfw.errors import BrokerUnavailable
 from streamfw_postgres import PostgresBroker, Queue, Transaction
 from streamfw_postgres.rowlock import source as rowlock
@@ -53,7 +54,7 @@ async def test_a_process_does_not_begin_again_what_it_still_handles(database, mo
     async def handle(message: Message) -> None:
         runs.append(message.body)
         if len(runs) == 1:
-            time.sleep(1.2)  # noqa: ASYNC251
+            time.sleep(term_of(1) + 0.2)  # noqa: ASYNC251
             for other in (b"1", b"2", b"3"):
                 await asyncio.sleep(0.1)
                 await on.publish("q", other, key="b")

@@ -14,6 +14,7 @@ import pytest
 
 from streamfw import App, Attempt, Backoff, subscriber
 from streamfw.broker import Subscription
+from streamfw.brokerkit.leases.term import term_of
 from streamfw.errors import BrokerRefused, BrokerUnavailable, BuildError, SettleBlocked, Unavailable
 from streamfw.outcome import Retry
 from streamfw_postgres import PostgresBroker, Queue, Transaction
@@ -111,7 +112,7 @@ async def test_a_claim_whose_answer_is_late_is_given_back(on: Kit) -> None:
     async with on.sql.transaction():
         await on.sql.execute("lock table streamfw.message in access exclusive mode")
         pending = asyncio.create_task(fetch(source))
-        await asyncio.sleep(1.2)  # longer than the lease
+        await asyncio.sleep(term_of(1) + 0.2)
     (delivery,) = await asyncio.wait_for(pending, 5)
     assert delivery.attempt == 1, "the first claim is not counted"
     assert delivery.claim.until > time.monotonic()
