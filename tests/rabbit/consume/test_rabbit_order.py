@@ -199,6 +199,8 @@ async def test_a_queue_is_back_before_its_channel_hears_of_the_deletion(
         handled.append(number)
 
     async with App(handle, brokers={"default": RabbitBroker(server.url)}).running() as app:
+        await app.publish(name, 0)
+        await eventually(lambda: handled)
         await asyncio.to_thread(
             server.evaluate,
             f'Name = rabbit_misc:r(<<"/">>, queue, <<"{name}">>), {{ok, Q}} = rabbit_amqqueue:lookup(Name),'
@@ -208,7 +210,6 @@ async def test_a_queue_is_back_before_its_channel_hears_of_the_deletion(
             '{new, _} = rabbit_amqqueue:declare(Name, true, false, amqqueue:get_arguments(Q), none, <<"tests">>),'
             "[sys:resume(Channel) || Channel <- Channels]",
         )
-        await eventually(lambda: reopened(app))
-        await app.publish_many(name, range(20), key_of=lambda _: "hot")
+        await app.publish_many(name, range(1, 20), key_of=lambda _: "hot")
         await eventually(lambda: len(handled) == 20)
     assert handled == list(range(20))
