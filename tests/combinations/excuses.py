@@ -84,7 +84,7 @@ def _settled_before(ledger, entry):
     since = 0
     for start, end in zip(ledger.of("settling"), ledger.of("settled"), strict=False):
         blocked = any(first.place < end.place and start.place < last.place for first, last in blocks)
-        if end.place < entry.place and not blocked and not _stalls(ledger, start.time, end.time):
+        if end.place < entry.place and not blocked and _stalls(ledger, start.time, end.time) < 0.3:
             since = start.place
     return since
 

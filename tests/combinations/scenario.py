@@ -223,7 +223,7 @@ class Scenario:
         while True:
             before = time.monotonic()
             await asyncio.sleep(_TICK)
-            if (late := time.monotonic() - before - _TICK) > 2 * _TICK:
+            if (late := time.monotonic() - before - _TICK) > _TICK:
                 self.ledger.note("stalled", count=round(late * 1000))
 
     # -- steps

@@ -209,6 +209,7 @@ async def _add_databases(case, servers, admin, site, proxies, stack):
             await admin.execute(f"alter role service in database {name} set {limit}")
         site.urls[broker], site.direct[broker] = server.named(name).dsn, direct.named(name)
         if case.neighbours == "login":
+            await admin.execute(f"grant create on database {name} to neighbour")  # for the publication of its outbox
             site.neighbour[broker] = replace(server, user="neighbour").named(name).dsn
     if pooled:
         pooler = stack.enter_context(pgbouncer(server, "transaction", **_POOLER))
