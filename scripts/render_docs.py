@@ -269,8 +269,8 @@ alone to its end next time.
 | RabbitMQ | a note names each returned message before it begins, so the first crash does not count | 4 |
 
 More workers and batches take one more crash for each factor of eight. On Kafka, a message far behind the committed
-offset takes more too, and fast handlers are slower after a crash. That ends with the old backlog, or after 2,000 commits
-(200 per partition, if that is more). On RabbitMQ, a message can end earlier near
+offset takes more too, and fast handlers are slower after a crash. That ends with the old backlog, or after 2,000
+commits (200 per partition, if that is more). On RabbitMQ, a message can end earlier near
 [the delivery limit](rabbitmq.md#the-delivery-limit).
 
 ## Features
