@@ -31,6 +31,7 @@ from .sync_jobs import SyncJobs
 
 if TYPE_CHECKING:
     from streamfw.app import App
+    from streamfw.app.groups import Group
     from streamfw.broker import Position
     from streamfw.message import IfWaiting, Outgoing, Placed
     from streamfw.publishing.options import PublishOptions
@@ -142,9 +143,18 @@ class SyncApp:
 
     def fire(self, schedule: str | Callable[..., Any]) -> str | None:
         """Run periodic work now. It does not start the app, so no subscriber begins here. See `App.fire`."""
-        if blocking.PARENT is None and asyncio._get_running_loop() is None and self.app.build().offload.loop is None:
-            return run_here(with_loop(self.app.fire(schedule)))
-        return self.call(self.app.fire, schedule)
+        return self._without_start(self.app.fire, schedule)
+
+    def create_groups(self) -> list[Group]:
+        """Create all groups of the app. It does not start the app. See `App.create_groups`."""
+        return self._without_start(self.app.create_groups)
+
+    def _without_start(self, method: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        if blocking.PARENT is None and asyncio._get_running_loop() is None and self.app._current is None:
+            with self._lock.here():  # or another thread would start the app under this call
+                if self.app._current is None:
+                    return run_here(with_loop(method(*args, **kwargs)))
+        return self.call(method, *args, **kwargs)
 
     def seek(self, subscriber: str | Callable[..., Any], to: Position) -> None:
         """Continue a subscriber at another position of its log. See `App.seek`."""

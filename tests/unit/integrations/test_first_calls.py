@@ -11,7 +11,7 @@ from contextlib import closing
 
 import pytest
 
-from streamfw import App, message
+from streamfw import App, every, message
 from streamfw.app import application
 from streamfw.build.builder import Builder
 from streamfw.errors import NotRunning
@@ -138,6 +138,17 @@ def test_a_first_call_waits_for_a_start_by_another_thread(events, monkeypatch):
     gate = Gate(monkeypatch, events.app.broker(), "connect")
     assert gate.race(lambda: asyncio.run(serve()), publish)[1]
     assert gate.calls == 1
+
+
+@pytest.mark.parametrize("first", ["publish", "fire"])
+def test_a_call_that_needs_no_running_app_does_not_meet_a_half_started_one(first, monkeypatch):
+    @every(hours=1)
+    async def report(): ...
+
+    with closing(SyncApp(App(report, broker="memory://"))) as events:
+        calls = [lambda: events.publish("orders", 1), lambda: events.fire(report)]
+        gate = Gate(monkeypatch, events.app.broker(), "connect")
+        assert all(gate.race(*calls) if first == "publish" else gate.race(*reversed(calls)))
 
 
 def test_a_subscriber_that_is_imported_late_leaves_publishing_alone_and_runs_after_the_next_start(events):
