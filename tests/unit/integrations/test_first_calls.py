@@ -1,6 +1,7 @@
 """An app is set up at its first use, which may come from several threads at once, or from a forked child."""
 
 import asyncio
+import linecache
 import os
 import sqlite3
 import sys
@@ -52,8 +53,7 @@ class Gate:
 def waits_for_setup(thread):
     """Whether the thread stands at one of our locks, or waits for a start."""
     frame = sys._current_frames()[thread.ident]
-    with open(frame.f_code.co_filename) as source:
-        line = source.readlines()[frame.f_lineno - 1]
+    line = linecache.getline(frame.f_code.co_filename, frame.f_lineno or 0)
     return "_lock.here()" in line or frame.f_code.co_name == "_loop_of_run"
 
 
