@@ -306,8 +306,9 @@ def records_end_right(case, ledger):
             allowed = {"dead"} if item in dead else {"cancelled"}
         if case.publisher == "replace" and LATE in groups_of(case) and item.act != "stale" and item in committed:
             allowed.add("cancelled")  # jobs.md, "Limits": it was replaced for the group that lags
-        if case.publisher in ("unique", "replace") and item not in handled and item in ledger.by_item("begin", LATE):
-            allowed.add("waiting")  # jobs.md, "Limits": only the other group got it
+        begun = any(call.place < entries[-1].place for call in ledger.by_item("begin", MAIN).get(item, ()))
+        if case.publisher in ("unique", "replace") and not begun and item in ledger.by_item("begin", LATE):
+            allowed.add("waiting")  # jobs.md, "Limits": so far, only the other group has got it
         if case.publisher == "replace" and item in handled:
             if (case.relayed or case.using != "none") and _is_replaced_early(ledger, item):
                 allowed.add("cancelled")  # jobs.md, "Limits": it began before the commit, or the relay had just sent it
