@@ -9,6 +9,7 @@ Theory of operation
 
     Another relay may have the right, and a queue may be full for a moment only. Such a row is *left*: it goes to a
     second queue of its name, and the rows of its key follow it there for all names. They pass it after `GRACE`.
+    Meanwhile a relay without the right takes no turn for that name, or many such relays would keep the others out.
 """
 
 from __future__ import annotations
@@ -68,6 +69,7 @@ class _Refusal(NamedTuple):
     holds_key: bool
     grace_ends: float
     concerns_us: bool
+    lacks_right: bool
 
 
 class _Stops:
@@ -102,6 +104,7 @@ class Held:
         self._trouble = Trouble(logging.getLogger("streamfw"), task)
         self._token = secrets.randbits(30) | 1
         self._refused: dict[int, _Refusal] = {}
+        self._forbidden: dict[str, tuple[float, _Refusal]] = {}  # by lane, with the time until which it counts
         self._retries, self._retry_at, self._newest = 0, 0.0, 0
         self._listing = 0.0  # seconds that the last list of many rows took
         self._signal = Signal()
@@ -160,7 +163,7 @@ class Held:
         self._newest = rows[-1].id if rows else 0
         if due and not await self._in_turn(due, targets):
             is_busy = True
-        elif due and retries:
+        elif retries and self._refused:
             self._retries += 1
             self._retry_at = time.monotonic() + self._outbox.backoff.pause(self._retries)
         self._report()
@@ -169,9 +172,14 @@ class Held:
     def _due(self, rows: Sequence[_Row], retries: bool) -> list[_Row]:
         """Return the rows to try. Without `retries`, refused rows wait, unless their grace has just ended."""
         due, stops, now = [], _Stops(), time.monotonic()
+        self._forbidden = {lane: known for lane, known in self._forbidden.items() if now < known[0]}
         for row in rows:
+            if row.id not in self._refused and row.lane in self._forbidden and not stops.holds(row):
+                like = self._forbidden[row.lane][1]
+                self._refused[row.id] = like._replace(since=now, holds_key=True, grace_ends=now + GRACE)
             refusal = self._refused.get(row.id)
-            if refusal is None or retries or now >= refusal.grace_ends:
+            is_for_others = refusal is not None and refusal.lacks_right and refusal.holds_key
+            if refusal is None or (retries and not is_for_others) or now >= refusal.grace_ends:
                 if not stops.holds(row):
                     due.append(row)
             else:
@@ -237,7 +245,10 @@ class Held:
         has_grace = is_left(error) and now < since + GRACE
         holds_key, grace_ends = has_grace or not is_of_name(error), since + GRACE if has_grace else math.inf
         concerns_us = self._sharing.concerns_us(origin_of(message))
-        self._refused[row.id] = _Refusal(since, str(error), holds_key, grace_ends, concerns_us)
+        refusal = _Refusal(since, str(error), holds_key, grace_ends, concerns_us, lacks_right(error))
+        self._refused[row.id] = refusal
+        if refusal.lacks_right and has_grace:
+            self._forbidden[row.lane] = now + GRACE, refusal
         return holds_key
 
     def _report(self) -> None:

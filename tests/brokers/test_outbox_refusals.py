@@ -162,6 +162,18 @@ async def test_a_relay_without_a_right_leaves_the_row_to_another(site, named, mo
     assert by_key(got) == by_key(sent)
 
 
+async def test_a_relay_without_a_right_takes_one_turn_during_the_grace(sqlite_site, monkeypatch):
+    """Otherwise many of them keep out the one relay that has the right."""
+    monkeypatch.setattr(held, "GRACE", 600)
+    turns, in_turn = [], held.Held._in_turn
+    monkeypatch.setattr(held.Held, "_in_turn", lambda *arguments: turns.append(1) or in_turn(*arguments))
+    async with sqlite_site.app(Login([], b=no_right)).running() as app:
+        for count, key in enumerate("wxyz", 1):
+            await publish(app, ["b", "log"], [0], key)
+            await eventually(lambda count=count: app.snapshot().components[0].gauges["held"] == 2 * count)
+    assert len(turns) == 1
+
+
 async def test_an_outage_keeps_the_order_across_names(site):
     login = Login(got := [], placed=lambda: Unavailable("away"))
     async with site.app(login).running() as app:
