@@ -14,7 +14,7 @@ from streamfw import App, Backoff, subscriber
 from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused, Unavailable
 from streamfw.outcome import ACK, Retry
-from streamfw_postgres import PostgresBroker, Transaction
+from streamfw_postgres import PostgresBroker, Queue, Transaction
 from tests.helpers import eventually, pumps_of
 from tests.postgres.postgres_kit import Kit, ack, fetch, kit, settle
 from tests.services.postgres import Postgres
@@ -39,7 +39,7 @@ async def _backends(on: Kit) -> int:
 
 async def test_a_locked_table_costs_no_connections(on: Kit) -> None:
     """Each attempt gives up on the server, before the client does. So no backend is left that waits for the lock."""
-    source = await on.open("q")
+    source = await on.open("q", source=Queue("q", lease=3600))  # a renewal would open its own session
     await on.publish("q", b"1")
     got = await fetch(source)
     before = await _backends(on)
