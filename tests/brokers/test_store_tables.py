@@ -6,6 +6,7 @@ import sqlite3
 from contextlib import closing
 from typing import Annotated
 
+import asyncpg
 import msgspec
 import pytest
 
@@ -13,6 +14,7 @@ from streamfw import App, DeadLetter, Publisher, QueueTable, subscriber
 from streamfw.integrations.sync import SyncApp
 from streamfw.jobs import Finished, Jobs
 from streamfw.testing import TestApp
+from tests.brokers.test_moving import url_of
 from tests.helpers import eventually
 
 MAIL = "create table mail (id integer primary key, number integer, message_id text, locked_until integer)"
@@ -177,4 +179,24 @@ async def test_a_test_sees_the_result_on_the_default_broker(store, options):
     collect, got = collector("sent")
     async with TestApp(shop(store, "redis://localhost", send, collect)) as test:
         await test.publish("mail", Mail(7), **options)
+        await eventually(lambda: got == [7])
+
+
+@pytest.mark.parametrize(
+    "kind", ["mysql", *(pytest.param(one, marks=pytest.mark.soak) for one in ("sqlite", "redis", "rabbit", "kafka"))]
+)
+async def test_a_table_in_postgres_beside_each_broker(kind, request, tmp_path, database, migrated):
+    name, table = f"sent-{os.urandom(4).hex()}", QueueTable("mail", id="id")
+
+    @subscriber(table, publishes=name, transactional=True)
+    async def send(mail: Mail) -> int:
+        return mail.number
+
+    connection = await asyncpg.connect(database.dsn)
+    await connection.execute("create table mail (id serial primary key, number integer)")
+    await connection.close()
+    collect, got = collector(name)
+    brokers = {"default": url_of(kind, request, tmp_path), "db": database.dsn}
+    async with App(send, collect, name=name, store="db", brokers=brokers).running() as app:
+        await app.publish("mail", Mail(7))
         await eventually(lambda: got == [7])
