@@ -11,7 +11,7 @@ import os
 import sys
 import threading
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from types import EllipsisType
@@ -282,6 +282,16 @@ class App:
             tables_in_store=self._tables_in_store,
         )
         builder = Builder(declaration, errors)
+        try:
+            return self._built_by(builder)
+        except ExceptionGroup:
+            if in_doubt := builder.tables_in_doubt():  # the default broker cannot serve them, so the store may
+                declaration.tables_in_store |= in_doubt
+                with suppress(ExceptionGroup):
+                    return self._built_by(Builder(declaration, errors))
+            raise
+
+    def _built_by(self, builder: Builder) -> Built:
         for where, mistake in (*self._mistakes, *lifespan_mistakes(self._lifespan)):
             builder.wrong(where, mistake)
         return builder.build(self._declarations(builder), self._publishers)

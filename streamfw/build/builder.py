@@ -182,6 +182,10 @@ class Builder:
             left_out=list(self._left_out(declared, enabled)),
         )
 
+    def tables_in_doubt(self) -> frozenset[str]:
+        """Return the tables that `build` has left on the default broker although the store may have them."""
+        return frozenset(one.table for one in self._tables.in_doubt)
+
     def _store_name(self) -> str | None:
         """Return the setting `store`, if it is sound."""
         name = self._settings.store

@@ -200,3 +200,11 @@ async def test_a_table_in_postgres_beside_each_broker(kind, request, tmp_path, d
     async with App(send, collect, name=name, store="db", brokers=brokers).running() as app:
         await app.publish("mail", Mail(7))
         await eventually(lambda: got == [7])
+
+
+def test_a_table_that_the_default_database_cannot_serve_is_in_the_store():
+    @subscriber(QueueTable("mail", id="id"))  # SQLite has no row locks
+    async def send(mail: Mail) -> None: ...
+
+    app = App(send, store="db", brokers={"default": "sqlite:///unused.db", "db": "postgres://127.0.0.1:1/unused"})
+    assert app.build().subscribers[0].broker == "db"
