@@ -276,7 +276,7 @@ class App:
             observation=self._observation,
             components=self._components,
             outbox=self._outbox,
-            forward=self.forward,
+            forward=self._relay,
             connection=self._connection,
             inbox=self._inbox,
             tables_in_store=self._tables_in_store,
@@ -443,6 +443,14 @@ class App:
             some = [one for one, own in zip(messages, homes, strict=True) if own == home]
             answers[home] = iter(await self._publish_path(home).forward(some, ordered))
         return [next(answers[home]) for home in homes]
+
+    async def _relay(
+        self, messages: Sequence[Outgoing], *, broker: str, ordered: bool, own: bool = True
+    ) -> list[PublishError | None]:
+        """Forward the rows of an outbox. Only the app's `own` ones may be meant for its tables."""
+        if own:
+            return await self.forward(messages, broker=broker, ordered=ordered)
+        return await self._publish_path(broker).forward(messages, ordered)
 
     async def fire(self, schedule: str | Callable[..., Any]) -> str | None:
         """Run periodic work now, in any process that has it. `schedule` is its function or its name. The app need not

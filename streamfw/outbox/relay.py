@@ -29,7 +29,7 @@ from streamfw.util.clock import wall_time
 
 from .delays import Delays
 from .held import Answer, Held, is_left, is_of_name
-from .outbox import LATE, Forward, Outbox, aged, queue_of, restored
+from .outbox import LATE, Forward, Outbox, aged, origin_of, queue_of, restored
 from .ownership import Origin, spelt
 from .refusals import Refusals
 from .relay_registry import KnownRelay, RelayStore
@@ -51,6 +51,7 @@ class Relay(Component):
         self.name = f"relay_{broker}"
         self._outbox, self._store = outbox, store
         self._delays = Delays(partial(forward, broker=broker, ordered=True))
+        self._delays_of_others = Delays(partial(forward, broker=broker, ordered=True, own=False))
         self._origin = origin if store.offers(RelayStore) else None
         self._queue, self._group = queue_of(broker), outbox.group
         self._task = f"relaying the outbox to broker {broker!r}"
@@ -251,7 +252,31 @@ class Relay(Component):
         return again, list({*held, *leaving.values()})
 
     async def _send(self, rows: Sequence[Message]) -> list[Answer]:
-        """Publish rows in order by key. Only a message that its broker can never take becomes a dead letter."""
+        """Publish rows in order by key. The names of other apps do not lead into this app's tables."""
+        others = self._of_other_apps(rows)
+        if not others:
+            return await self._send_with(self._delays, rows)
+        theirs = iter(await self._send_with(self._delays_of_others, [rows[place] for place in sorted(others)]))
+        ours = iter(await self._send_with(self._delays, [row for place, row in enumerate(rows) if place not in others]))
+        return [next(theirs if place in others else ours) for place in range(len(rows))]
+
+    def _of_other_apps(self, rows: Sequence[Message]) -> set[int]:
+        """Return the places of the rows that a neighbour has stored. Most rows share their headers."""
+        others: set[int] = set()
+        if self._origin is None:
+            return others
+        headers: object = None
+        is_own = True
+        for place, row in enumerate(rows):
+            if row.raw_headers is not headers:
+                headers, origin = row.raw_headers, origin_of(row)
+                is_own = origin is None or origin.may_be(self._origin.app) or origin.app in self._outbox.aliases
+            if not is_own:
+                others.add(place)
+        return others
+
+    async def _send_with(self, delays: Delays, rows: Sequence[Message]) -> list[Answer]:
+        """Only a message that its broker can never take becomes a dead letter."""
         answers: list[Answer] = [None] * len(rows)
         messages: list[Outgoing] = []
         places: list[int] = []
@@ -266,7 +291,7 @@ class Relay(Component):
                 answers[place] = DeadLetter(f"no message of an outbox: {error}")
         if not messages:
             return answers
-        errors = await self._delays.send([rows[place] for place in places], messages)
+        errors = await delays.send([rows[place] for place in places], messages)
         for place, message, refusal in zip(places, messages, errors, strict=True):
             if refusal is None or (isinstance(refusal, Unroutable) and message.is_reply):  # the requester is gone
                 continue

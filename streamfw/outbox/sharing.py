@@ -231,7 +231,8 @@ class Sharing:
                 await self.registry.move(queue, self.queue)
             elif not any(one.alive for one in owners) and origin not in strays:
                 strays.append(origin)
-                if self.concerns_us(origin):
+                # Without a relay of our own, an address that never had one is the next broker of a move.
+                if self.concerns_us(origin) and (self._me.alive or owners):
                     stranded = origin.advice("Outbox")
         self.strays, self.stranded, self._adopted = strays, stranded, True
         if strays:

@@ -2,7 +2,8 @@
 
 import asyncio
 import secrets
-from contextlib import AsyncExitStack
+import sqlite3
+from contextlib import AsyncExitStack, closing
 from dataclasses import replace
 
 import pytest
@@ -222,6 +223,38 @@ async def test_rows_are_reported_after_a_move_into_the_store(sqlite_site, monkey
             await stack.enter_async_context(moved.running())
             assert moved.health().ok
         await eventually(lambda: "aliases=['memory://old']" in moved.health().components["outbox"].detail)
+
+
+async def test_rows_for_the_next_broker_leave_an_old_worker_healthy(tmp_path, caplog):
+    """Step 3 of a move: the web application has the new URL, and no relay."""
+    store = f"sqlite:///{tmp_path}/store.db"
+    brokers = {"default": "memory://next", "db": store}
+    async with App(name="shop", brokers=brokers, store="db", outbox=Outbox(always=True, relay=False)).running() as web:
+        await web.publish("orders", 1)
+    async with App(name="shop", broker=store, store="default").running() as old:
+        await eventually(lambda: "no running app sends them" in caplog.text)
+        assert old.health().ok
+
+
+async def test_a_relay_puts_only_its_own_rows_into_its_table(tmp_path):
+    with closing(sqlite3.connect(tmp_path / "store.db")) as db:
+        db.execute("create table mail (id integer primary key, number integer, leased_until integer)")
+    brokers, rows, messages = {"default": f"memory://{tmp_path.name}", "db": f"sqlite:///{tmp_path}/store.db"}, [], []
+
+    @subscriber(QueueTable("mail", id="id", form="lease", leased_until="leased_until"))
+    async def from_table(row: dict) -> None:
+        rows.append(row)
+
+    @subscriber("mail")
+    async def from_broker(body: dict[str, int]) -> None:
+        messages.append(body)
+
+    only_stores = Outbox(always=True, relay=False)
+    neighbour = App(from_broker, name="news", brokers=brokers, store="db", outbox=only_stores)
+    async with neighbour.running(), App(from_table, name="shop", brokers=brokers, store="db").running():
+        await neighbour.publish("mail", {"number": 1})
+        await eventually(lambda: rows or messages)
+    assert (rows, messages) == ([], [{"number": 1}])
 
 
 @pytest.mark.parametrize("returns", [False, True])
