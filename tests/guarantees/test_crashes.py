@@ -129,7 +129,7 @@ async def test_a_long_job_is_isolated_after_repeated_kills_and_the_state_says_so
     options = {"attempts": 9, "static": True, "lease": 3 * SHORT, "beside": "sqlite"}
     member = await cell.start(**options)
     (job,) = await cell.publish(cell.item("key", "hold"))
-    for _ in range(3 if cell.form.endswith(("rabbit", "quorum", "classic", "stream")) else 2):
+    for _ in range(3 if "rabbit" in cell.form else 2):  # RabbitMQ leaves no evidence of the first kill
         await until_all_run(cell, member, [job])
         assert APART not in (cell.site.directory / "log").read_text()
         await cell.kill(member)
