@@ -13,8 +13,8 @@ from typing import Final, cast
 
 from streamfw.brokerkit import header_column
 from streamfw.brokerkit.leases.rows import Claim, RowId, Version
-from streamfw.brokerkit.leases.suspects import ALONE
 from streamfw.brokerkit.leases.table import BACK, DEAD, DONE, Ending, letter_headers, retry_headers
+from streamfw.brokerkit.suspects import ALONE
 from streamfw.tables.rows import Spared, TableRow, attempts_after
 
 from .database import SECOND, Record, Session, chunks, slots

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Generic, Protocol
 
 from streamfw.broker import Subscription
@@ -16,23 +16,14 @@ from streamfw.brokerkit.suspects import (
     LOOK,
     SURVIVED,
     Isolator,
-    is_condemned,
     is_suspect,
     mark,
-    names,
     together,
 )
 
-from .rows import HeldLeases, LeasedDelivery, OpenRows, Row, RowId
+from .rows import HeldLeases, LeasedDelivery, OpenRows, Row
 
-__all__ = ["ALONE", "SURVIVED", "Isolation", "Neighbour", "deliverable", "is_condemned", "leading", "names"]
-
-
-def deliverable(
-    batch: Sequence[LeasedDelivery], recovered: Mapping[RowId, int], attempts: int | None, workers: int, room: int
-) -> tuple[int, bool]:
-    """See `leading`."""
-    return leading(batch, workers, room)
+__all__ = ["Isolation", "Neighbour", "leading"]
 
 
 def leading(batch: Sequence[LeasedDelivery], capacity: int, room: int) -> tuple[int, bool]:
