@@ -325,6 +325,7 @@ async def mysql_logins(mysql, mysql_server):
         users.append(user := replace(mysql, user=f"{mysql.user}_{name}"))
         grants = [f"grant all on {mysql.database}.{table} to {user.user}" for table in (*ours, name)]
         mysql_server.sql(f"create user {user.user} identified by '{user.password}'", *grants)
+        user.sql()  # MySQL needs TLS for a first login, and then caches the password
     return *(MySqlBroker(user.url, ssl_mode="disabled", routes=tables()) for user in users), reader
 
 
