@@ -4,7 +4,8 @@ Theory of operation
     With an order, a handler must not run beside the next owner of its key, and must not end after it. So it is
     cancelled as soon as its source loses the delivery, or can no longer be sure of it. A source that gives keys away
     by choice also waits until the handler has ended. The cancellation is no failure and costs no attempt. If the
-    delivery turns out to be ours after all, it runs again here.
+    delivery turns out to be ours after all, it runs again here. The next orderly handover then waits for that run as
+    long as it can. Otherwise a neighbour that keeps restarting would never let a slow handler end.
 
     Three kinds of handlers go on:
 
@@ -18,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from streamfw.broker import Delivery
@@ -30,8 +31,13 @@ __all__ = ["Handover"]
 
 BLOCKED: Final = 0.75  # seconds by which a timer is late if the event loop was blocked
 _BEAT: Final = 0.25  # seconds; so every block is noticed that can end the shortest lease
-AFTERMATH: Final = 5.0  # seconds after that in which a source notices the loss
+AFTERMATH: Final = 1.0  # seconds after that in which a source notices the loss
+_PATIENCE: Final = 0.9  # of a handover's time; the rest is for the cancellation
 _LOOK: Final = 0.01  # seconds between two looks at cancelled handlers
+
+
+def _ids(slots: Iterable[Slot]) -> set[str]:
+    return {one.message_id for slot in slots for one in slot.messages}
 
 
 class Handover:
@@ -41,6 +47,8 @@ class Handover:
         self._slots, self._ordered, self._clock = slots, ordered, clock
         self._tick_due = self._beat_due = math.inf
         self._unblocked_at = -math.inf
+        self._spared: set[str] = set()  # ids of the messages whose loss was noticed after a block
+        self._interrupted: set[str] = set()  # ids of the messages that the last orderly handover found running
         self.is_unwatched = ordered
         """Whether `watch` has to be called when messages arrive."""
 
@@ -74,18 +82,24 @@ class Handover:
 
     def cancel(self, gone: Callable[[Delivery], bool]) -> None:
         """See `PumpControl.cancel_ordered`."""
+        running = self._running(gone)
+        if self._spared:
+            self._spared &= _ids(self._slots)
         if self._look_for_block() < self._unblocked_at + AFTERMATH:
-            return
-        for slot in self._running(gone):
-            self._begin_cancelling(slot)
+            self._spared |= _ids(running)
+        for slot in running:
+            if self._spared.isdisjoint(_ids([slot])):
+                self._begin_cancelling(slot)
 
     async def finish(self, seconds: float, gone: Callable[[Delivery], bool]) -> bool:
         """See `PumpControl.hand_over`."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + seconds
+        deadline, patient_until = loop.time() + seconds, loop.time() + _PATIENCE * seconds
+        repeated, self._interrupted = self._interrupted, _ids(self._running(gone))
         while running := self._running(gone):
             for slot in running:
-                self._begin_cancelling(slot)
+                if loop.time() >= patient_until or repeated.isdisjoint(_ids([slot])):
+                    self._begin_cancelling(slot)
             if loop.time() >= deadline:
                 return False
             await asyncio.sleep(_LOOK)

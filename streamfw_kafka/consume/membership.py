@@ -156,8 +156,11 @@ class Membership(Committer, ConsumerRebalanceListener):  # type: ignore[misc, un
         if ours:
             # With ordered or batched messages, a queued message may be older than finished ones. It would hold the
             # position back, and the finished ones would be repeated. So it may still run.
-            await pump.quiesce(self._settings.rebalance_drain, holds_back)
+            is_quiet = await pump.quiesce(self._settings.rebalance_drain, holds_back)
             if self._subscription.ordered_by is not None:
+                if not is_quiet:
+                    text = "%r: ordered handlers outlast rebalance_drain=%g s, so a rebalance may cancel them; raise it"
+                    log.warning(text, self._subscription, self._settings.rebalance_drain)
                 await self.hand_over(began)
                 await pump.quiesce(SETTLE)
         await self._end_commit_in_flight()

@@ -2,11 +2,13 @@
 
 import asyncio
 from contextlib import suppress
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from streamfw import App, Batch, Retry, subscriber
-from streamfw.runtime.handover import BLOCKED
+from streamfw.runtime.handover import BLOCKED, Handover
 from streamfw.unit_of_work import after_commit
 from tests.helpers import eventually
 
@@ -92,3 +94,43 @@ async def test_handlers_that_a_loss_does_not_cancel(why, tmp_path):
         gate.set()
         await eventually(lambda: "ends" in steps)
     assert steps == ["waits", "ends"]
+
+
+async def test_a_second_handover_lets_the_repeated_handler_end():
+    steps, gate = [], asyncio.Event()
+
+    @subscriber("jobs", ordered_by="key")
+    async def handle(job: str):
+        steps.append("begins")
+        await gate.wait()
+        steps.append("ends")
+
+    async with App(handle, broker="memory://").running() as app:
+        pump = app.build().subscribers[0].pump
+        await app.publish("jobs", "a1", key="a")
+        await eventually(lambda: steps)
+        pump.hold()
+        assert await pump.hand_over(600)
+        pump.release()
+        await eventually(lambda: len(steps) == 2)
+        second = asyncio.create_task(pump.hand_over(600))
+        await asyncio.sleep(0)
+        gate.set()
+        assert await second
+    assert steps == ["begins", "begins", "ends"]
+
+
+@pytest.mark.parametrize("lost_in_the_block", [False, True])
+async def test_a_block_spares_only_the_handlers_that_were_lost_in_it(lost_in_the_block):
+    now, message = [0.0], SimpleNamespace(lane="a", message_id="1")
+    task = asyncio.create_task(asyncio.Event().wait())
+    slot = Mock(messages=[message], busy=False, drained=False, committing=False, task=task)
+    handover = Handover({slot}, True, lambda: now[0])
+    handover.ticked(next_in=0)
+    now[0] += 2 * BLOCKED
+    handover.ticked(next_in=600)
+    handover.cancel(lambda _: lost_in_the_block)
+    now[0] += 2 * BLOCKED
+    handover.cancel(lambda _: True)
+    assert bool(task.cancelling()) is not lost_in_the_block
+    task.cancel()
