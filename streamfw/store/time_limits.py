@@ -26,6 +26,6 @@ def limit_reached(server: str, limits: Mapping[str, float], began: float) -> Bro
         return None
     settings = " and ".join(f"{name}={limit:g} s" for limit, name in passed)
     return BrokerRefused(
-        f"{server}: the server ended a handler's transaction after {seconds:.1f} s: its session has {settings}. "
-        "The handler has to be faster, or the setting longer"
+        f"{server}: a handler's transaction lost its connection after {seconds:.1f} s, probably because its session "
+        f"has {settings}. If so, the handler has to be faster, or the setting longer"
     )

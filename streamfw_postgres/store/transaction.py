@@ -42,6 +42,7 @@ UNGUARD: Final = "close streamfw_guard"
 OWN_ROLE: Final = "set local role to default"
 _NOTE_ROLE: Final = "select pg_catalog.set_config('streamfw.role', pg_catalog.current_setting('role'), true)"
 _NOTED_ROLE: Final = "select pg_catalog.set_config('role', pg_catalog.current_setting('streamfw.role'), true)"
+_SHUT_DOWN: Final = ("57P01", "57P02")  # by an administrator or a crash, so by no time limit
 _SETS_ISOLATION: Final = (
     "Postgres: a handler sets the isolation of its transaction, so a handler's own commit cannot be prevented any "
     "more: set the broker's isolation= instead"
@@ -253,7 +254,7 @@ class PooledTransaction(PostgresUnit):
         except (asyncpg.InvalidCursorNameError, asyncpg.InFailedSQLTransactionError) as error:
             raise BrokerRefused(_ENDED) from error
         except DRIVER_ERRORS as error:
-            limit = self._limit_reached() if is_ended(link) else None
+            limit = self._limit_reached(error) if is_ended(link) else None
             raise limit or translated(error, "committing a handler's transaction") from error
         except asyncio.CancelledError:
             end(link)  # or the request to cancel could hit the next transaction
@@ -262,9 +263,13 @@ class PooledTransaction(PostgresUnit):
             deadline.cancel()
             await self._leave()
 
-    def _limit_reached(self) -> BrokerRefused | None:
+    def _limit_reached(self, error: BaseException | None) -> BrokerRefused | None:
         """Explain a lost connection. The ORM's next one is asked for its limits, which may have changed."""
         self._pool.limits.pop(self.terms.lender, None)
+        while error is not None:
+            if getattr(error, "sqlstate", None) in _SHUT_DOWN:
+                return None
+            error = error.__cause__
         return limit_reached("Postgres", self._limits, self._began)
 
     def _after_commit(self) -> None:
@@ -320,7 +325,7 @@ class PooledTransaction(PostgresUnit):
         if too_late and "SET TRANSACTION" in str(error) and self._guarded and type(self) is PooledTransaction:
             self._pool.guards = False  # the guard counts as the first query
             raise BrokerUnavailable(_SETS_ISOLATION) from error
-        if (lost or publish_was_cut) and (limit := self._limit_reached()):
+        if (lost or publish_was_cut) and (limit := self._limit_reached(error)):
             raise limit from error
         if lost:
             raise handler_cut(str(error).partition("\n")[0]) from error

@@ -71,6 +71,30 @@ async def test_on_postgres(site, kind, in_store, limit):
     await assert_fails_twice(site, kind, in_store, f"{limit}=1 s", 1.3)
 
 
+@pytest.mark.parametrize("site", ["postgres"], indirect=True)
+@pytest.mark.parametrize("kind", ["async session", "session"])
+async def test_a_shutdown_after_that_time_uses_no_attempt(site, kind):
+    site.sql(f"alter database \"{site.server.database}\" set idle_in_transaction_session_timeout = '2s'")
+    began = []
+
+    async def work(number, access):
+        began.append(number)
+        if len(began) == 1:
+            await access.execute("select pg_sleep(2.1), pg_terminate_backend(pg_backend_pid()), pg_sleep(60)")
+        await access.execute(f"insert into sale values ({number})")
+
+    async def ended():
+        return site.sales() or await dead.list()
+
+    async with site.subscriber(kind, work, attempts=1) as (handler, components):
+        app = App(handler, broker=site.with_options(), components=components)
+        async with app.running():
+            await app.publish("orders", 1)
+            dead = await app.connection().dead_letters("orders.dead")
+            await eventually(ended)
+    assert site.sales() == [1]
+
+
 @pytest.mark.parametrize("site", ["mysql"], indirect=True)
 @pytest.mark.parametrize(
     ("kind", "in_store"), [case("session", False, quick=True), case("session", True), case("async session", False)]
