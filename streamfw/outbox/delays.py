@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import time
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from streamfw.errors import PublishError
 from streamfw.message import Message, Outgoing
 
-from .outbox import published_at
+from .outbox import Forward, published_at
 
 __all__ = ["Delays"]
 
@@ -28,14 +28,14 @@ _KEYS: Final = 50_000
 class Delays:
     """Sends to one broker with `forward`, and remembers the last delayed message of each key."""
 
-    def __init__(self, forward: Callable[[Sequence[Outgoing]], Awaitable[Sequence[PublishError | None]]]) -> None:
+    def __init__(self, forward: Forward) -> None:
         self._forward = forward
         self._sent: OrderedDict[int, tuple[float, float]] = OrderedDict()  # the seconds taken off, and when
 
     async def send(
-        self, rows: Sequence[Message | Outgoing], messages: Sequence[Outgoing]
+        self, rows: Sequence[Message | Outgoing], messages: Sequence[Outgoing], **options: object
     ) -> Sequence[PublishError | None]:
-        """Send the messages of these rows with the rest of their delays. Return one answer per message."""
+        """Send the messages of these rows with the rest of their delays. `options` are for `forward`."""
         now = time.time()
         cuts: dict[int, float] = {}
         earlier: dict[int, tuple[float, float]] = {}  # as `_sent`, within this call
@@ -50,7 +50,7 @@ class Delays:
                 cuts[place] = cut = min(cut, last + max(0.0, now - at - _LEAD))
                 earlier[key] = cut, now
             message.delay = max(0.0 if message.key is None else _LEAST, message.delay - cut)
-        answers = await self._forward(messages)
+        answers = await self._forward(messages, **options)
         for place, cut in cuts.items():
             if answers[place] is None:
                 key = hash(messages[place].key)

@@ -51,7 +51,6 @@ class Relay(Component):
         self.name = f"relay_{broker}"
         self._outbox, self._store = outbox, store
         self._delays = Delays(partial(forward, broker=broker, ordered=True))
-        self._delays_of_others = Delays(partial(forward, broker=broker, ordered=True, own=False))
         self._origin = origin if store.offers(RelayStore) else None
         self._queue, self._group = queue_of(broker), outbox.group
         self._task = f"relaying the outbox to broker {broker!r}"
@@ -252,13 +251,28 @@ class Relay(Component):
         return again, list({*held, *leaving.values()})
 
     async def _send(self, rows: Sequence[Message]) -> list[Answer]:
-        """Publish rows in order by key. The names of other apps do not lead into this app's tables."""
-        others = self._of_other_apps(rows)
-        if not others:
-            return await self._send_with(self._delays, rows)
-        theirs = iter(await self._send_with(self._delays_of_others, [rows[place] for place in sorted(others)]))
-        ours = iter(await self._send_with(self._delays, [row for place, row in enumerate(rows) if place not in others]))
-        return [next(theirs if place in others else ours) for place in range(len(rows))]
+        """Publish rows in order by key. Only a message that its broker can never take becomes a dead letter."""
+        answers: list[Answer] = [None] * len(rows)
+        messages: list[Outgoing] = []
+        places: list[int] = []
+        now = wall_time()
+        for place, row in enumerate(rows):
+            try:
+                messages.append(message := restored(row))
+                if row.timestamp < now - LATE:  # saves a call for most rows
+                    message.headers = aged(message.headers, row, now)
+                places.append(place)
+            except (ValueError, msgspec.DecodeError) as error:
+                answers[place] = DeadLetter(f"no message of an outbox: {error}")
+        if not messages:
+            return answers
+        readable = [rows[place] for place in places]
+        errors = await self._delays.send(readable, messages, of_others=self._of_other_apps(readable))
+        for place, message, refusal in zip(places, messages, errors, strict=True):
+            if refusal is None or (isinstance(refusal, Unroutable) and message.is_reply):  # the requester is gone
+                continue
+            answers[place] = DeadLetter(f"{type(refusal).__name__}: {refusal}") if is_final(refusal) else refusal
+        return answers
 
     def _of_other_apps(self, rows: Sequence[Message]) -> set[int]:
         """Return the places of the rows that a neighbour has stored. Most rows share their headers."""
@@ -274,29 +288,6 @@ class Relay(Component):
             if not is_own:
                 others.add(place)
         return others
-
-    async def _send_with(self, delays: Delays, rows: Sequence[Message]) -> list[Answer]:
-        """Only a message that its broker can never take becomes a dead letter."""
-        answers: list[Answer] = [None] * len(rows)
-        messages: list[Outgoing] = []
-        places: list[int] = []
-        now = wall_time()
-        for place, row in enumerate(rows):
-            try:
-                messages.append(message := restored(row))
-                if row.timestamp < now - LATE:  # saves a call for most rows
-                    message.headers = aged(message.headers, row, now)
-                places.append(place)
-            except (ValueError, msgspec.DecodeError) as error:
-                answers[place] = DeadLetter(f"no message of an outbox: {error}")
-        if not messages:
-            return answers
-        errors = await delays.send([rows[place] for place in places], messages)
-        for place, message, refusal in zip(places, messages, errors, strict=True):
-            if refusal is None or (isinstance(refusal, Unroutable) and message.is_reply):  # the requester is gone
-                continue
-            answers[place] = DeadLetter(f"{type(refusal).__name__}: {refusal}") if is_final(refusal) else refusal
-        return answers
 
 
 async def _outcomes(

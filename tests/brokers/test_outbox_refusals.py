@@ -236,6 +236,22 @@ async def test_rows_for_the_next_broker_leave_an_old_worker_healthy(tmp_path, ca
         assert old.health().ok
 
 
+async def test_a_key_keeps_its_order_across_apps(sqlite_site):
+    default, seen = f"memory://{secrets.token_hex(4)}", []
+
+    @subscriber("orders", ordered_by="key")
+    async def ship(number: int) -> None:
+        seen.append(number)
+
+    shop, web = (sqlite_site.app(default, name=name, relay=False) for name in ("shop", "web"))
+    async with shop.running(), web.running():
+        for number, app in enumerate([shop, web, shop, web]):
+            await app.publish("orders", number, key="a")
+    async with sqlite_site.app(default, ship, name="shop").running():
+        await eventually(lambda: len(seen) == 4)
+    assert seen == [0, 1, 2, 3]
+
+
 async def test_a_relay_puts_only_its_own_rows_into_its_table(tmp_path):
     with closing(sqlite3.connect(tmp_path / "store.db")) as db:
         db.execute("create table mail (id integer primary key, number integer, leased_until integer)")
