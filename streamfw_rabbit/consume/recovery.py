@@ -171,14 +171,22 @@ class Recovery:
             self._suspects = chosen
             if await self._isolator.begin(_deliveries(chosen), recovered, lambda: changes != self._changes):
                 return self._deliver(chosen)
-        else:
-            changes = self._changes
-            for case in chosen:
-                self._note_ahead(case, case.recovered + 1, counted=stride == 1 or case.recovered > 0)
-            await self.notebook.store()
-            if changes == self._changes:
-                return self._deliver(chosen)
+        elif all(case.ahead for case in chosen) or await self._announce(chosen, stride):
+            return self._deliver(chosen)
         return []
+
+    async def _announce(self, chosen: list[_Case], stride: int) -> bool:
+        """Store the notes of these cases, and of the rest of their stride. Return False if the queue has changed.
+
+        A fetch may ask for one message only, because the pump's prefetch shrinks when writes are slow.
+        """
+        changes = self._changes
+        rest = self._choose(len(self.queue), stride) if stride > 1 else []
+        for case in [*chosen, *(case for case in rest if case.note is None)]:
+            if not case.ahead:
+                self._note_ahead(case, case.recovered + 1, counted=stride == 1 or case.recovered > 0)
+        await self.notebook.store()
+        return changes == self._changes
 
     def _deliver(self, cases: list[_Case]) -> list[RabbitDelivery]:
         self._remove(cases)

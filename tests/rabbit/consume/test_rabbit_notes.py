@@ -10,8 +10,10 @@ from typing import Any
 import pytest
 
 from streamfw import App, Message, Retry, subscriber
+from streamfw.broker import Settlement
 from streamfw.brokerkit.suspects import ALONE
 from streamfw.message import ERROR, ERROR_TYPE
+from streamfw.outcome import ACK
 from streamfw_rabbit import RabbitBroker, RabbitQueue
 from streamfw_rabbit.connection import RabbitConnection
 from streamfw_rabbit.consume.delivery import returns_of
@@ -77,6 +79,23 @@ async def test_orderly_stops_use_no_attempt_and_leave_no_note(connection: Rabbit
     book = notebook(connection, f"{name}.shop")
     assert set(await book.read()) == ({"prefetch"} if ordered_by else set())
     await book.close()
+
+
+async def test_returned_messages_need_few_writes_even_if_fetched_one_by_one(
+    connection: RabbitConnection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name, store, waits = new_name(), Notebook.store, []
+    async with member(connection, name, ordered_by="key") as taker:
+        await send(connection, *(outgoing(name, b"%d" % number) for number in range(64)))
+        await taker.take(64)
+    async with member(connection, name, ordered_by="key", workers=1) as taker:
+        await eventually(lambda: taker.source.gauges()["open"] == 64)
+        monkeypatch.setattr(Notebook, "store", lambda book: waits.append(book) or store(book))
+        for number in range(64):
+            (delivery,) = await taker.source.fetch(1, 1_000_000)
+            assert (delivery.body, delivery.attempt) == (b"%d" % number, 1)
+            assert not await taker.source.settle([Settlement(delivery, ACK)])
+        assert len(waits) < 12, "each write covers twice as many messages"
 
 
 async def test_a_short_retry_without_an_order_keeps_its_count(rabbit: Rabbit) -> None:
