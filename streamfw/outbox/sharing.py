@@ -151,6 +151,8 @@ class Sharing:
         mine = me in owners
         alike = [one for one in owners if one.emit == me.emit]
         home = [one for one in alike if (one.app, one.group) == (origin.app, origin.group)]
+        if me.emit and not home:  # an app that only stores names the group whose slot has its messages
+            home = [one for one in alike if one.group == origin.group]
         home = [one for one in home if origin.relays or one.alive]
         # Owners in other groups leave their copies to the origin's own relay, so those copies do not count.
         others = [one for one in home or alike if one.group != me.group]
