@@ -134,7 +134,7 @@ class AttemptNotes:
         """Note that other handlers run beside a message that was alone."""
         note = self.by_offset.get(offset)
         if note is not None and note.state is State.ALONE:
-            self.by_offset[offset] = note._replace(crashes=GUILTY - 1, state=State.RUNNING)
+            self.by_offset[offset] = Note(note.used, GUILTY - 1, State.RUNNING, note.due, note.error)
 
     def pause_left(self, offset: int) -> float:
         """Return the seconds until the retry of a message is due."""

@@ -233,11 +233,17 @@ async def test_a_release_takes_over_and_hands_back(kafka, release):
         await eventually(lambda: len(seen) == 10)
     assert "tried=" in (text := await text_of(kafka, name)) and "pause=" in text
     _, old = await life(kafka, name, "single", until=ask(), PYTHONPATH=str(release.packages))
-    assert old == ([*range(3, 11)] if release.name == "b6f9a05" else [3, 10])  # the first has no finished offsets
-    assert ("v=2" in await text_of(kafka, name)) == (release.name == "364d440")
+    keeps_the_pause = release.name == "2c68d70f"
+    # The first release has no finished offsets.
+    assert old == {"b6f9a05": [*range(3, 11)], "2c68d70f": [10]}.get(release.name, [3, 10])
+    assert ("v=2" in await text_of(kafka, name)) == (release.name in ("364d440", "2c68d70f"))
     await fill(kafka, name, [b"11"])
     async with app_of(kafka, handle, name=name, static_member="one").running():
-        await all_committed(kafka, name, name)
+        if keeps_the_pause:
+            await eventually(lambda: seen[10:])
+        else:
+            await all_committed(kafka, name, name)
+    assert ("pause=" in await text_of(kafka, name)) == keeps_the_pause
     assert seen[10:] == [11]
 
 
