@@ -173,6 +173,13 @@ class LockedSource(RowSource):
             self._size *= 2
         await self._end_of(lock)
 
+    async def ping(self, lock: Lock) -> None:
+        """Keep a claim's session alive. A failure is its end, also if the driver reports no closed connection."""
+        try:
+            await lock.locking.ping()
+        except BrokerError:
+            self._broke(lock)
+
     def _broke(self, lock: Lock) -> None:
         if lock.open:
             lock.open = False
@@ -285,7 +292,7 @@ class _InLocks:
 
     async def renew(self, rows: Sequence[TableRow]) -> Collection[RowId]:
         locks = {lock for row in rows if (lock := self._source.lock_of(row)) is not None and lock.open}
-        await asyncio.gather(*(lock.locking.ping() for lock in locks), return_exceptions=True)  # else it is lost
+        await asyncio.gather(*map(self._source.ping, locks), return_exceptions=True)
         locked = {row.id for row in rows if not row.fences and not row.lost}
         leased = [row for row in rows if row.fences]
         return locked.union(await self._plain.renew(leased) if leased or not rows else ())

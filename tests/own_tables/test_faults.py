@@ -1,11 +1,12 @@
 """Fences, locks and refusals. One row that cannot be claimed or ended stops no other."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
 from streamfw import Batch, subscriber
-from streamfw.errors import BrokerRefused, LeaseLost, SettleBlocked
+from streamfw.errors import BrokerRefused, BrokerUnavailable, LeaseLost, SettleBlocked
 from streamfw.outcome import ACK, DeadLetter, Retry
 from tests.helpers import eventually, pumps_of
 
@@ -183,6 +184,16 @@ async def test_cut_connections_lose_nothing(db, form, transactional):
         await eventually(lambda: len(set(seen)) == 200)
         await db.finished(200)
     assert await db.sql("select count(*), count(distinct n) from effect") == [(200 * transactional,) * 2]
+
+
+@only("rowlock")
+async def test_a_failed_ping_loses_the_rows_of_its_claim(db, form):
+    await db.fill(1)
+    async with db.opened(jobs(form)) as source:
+        (row,) = await fetch(source)
+        source.lock_of(row).locking.ping = AsyncMock(side_effect=BrokerUnavailable("the connection was lost"))
+        assert not await source._table.renew([row])
+        assert row.lost
 
 
 @only("rowlock")
