@@ -11,7 +11,7 @@ def test_a_key_is_forgotten_when_its_retry_is_settled(monkeypatch):
     monkeypatch.setattr(module, "returns_of", lambda raw: 0)
     pump = SimpleNamespace(pause_left=lambda delivery: 0.0)
     subscription = SimpleNamespace(batch=None, workers=1, retries_hold_key=True, pump=pump)
-    recovery = module.Recovery(subscription, Mock(), worn=None, exclusive=True, commit=Mock(), resume=Mock())
+    recovery = module.Recovery(subscription, Mock(), worn=None, exclusive=True, commit=Mock())
     first, second = (
         SimpleNamespace(lane=key, key=key, message_id=key, attempt=2, last_error="", raw=None) for key in "ab"
     )
