@@ -10,7 +10,7 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -53,6 +53,7 @@ from streamfw.util.functions import location_of, name_of
 from streamfw.util.locks import SetupLock
 
 from .forgotten import Handlers, second_copy
+from .forwarding import forwarded
 from .groups import Group, create_groups
 from .run import AppRun, subscribers_named
 from .snapshot import snapshot_of
@@ -276,7 +277,7 @@ class App:
             observation=self._observation,
             components=self._components,
             outbox=self._outbox,
-            forward=self._forward,
+            forward=partial(forwarded, self.build, self._publish_path),
             connection=self._connection,
             inbox=self._inbox,
             tables_in_store=self._tables_in_store,
@@ -433,24 +434,7 @@ class App:
         With `ordered`, a message is sent when the one before it with the same key was accepted. After a failure, the
         later ones of that key are not sent, and their answer is `Unavailable`. Raises `NotRunning`.
         """
-        return await self._forward(messages, broker=broker, ordered=ordered)
-
-    async def _forward(
-        self, messages: Sequence[Outgoing], *, broker: str, ordered: bool, of_others: Collection[int] = ()
-    ) -> list[PublishError | None]:
-        """`of_others`: the places of other apps' messages, whose names do not lead into this app's tables."""
-        path, built = self._publish_path(broker), self.build()
-        if not built.tables.moved or not messages:
-            return await path.forward(messages, ordered)
-        # A process that does not know a table, or where it is, has stored its rows for the default broker.
-        homes = [built.tables.broker_of(broker, one.name) for one in messages]
-        for place in of_others:
-            homes[place] = broker
-        answers: dict[str, Iterator[PublishError | None]] = {}
-        for home in dict.fromkeys(homes):
-            some = [one for one, own in zip(messages, homes, strict=True) if own == home]
-            answers[home] = iter(await self._publish_path(home).forward(some, ordered))
-        return [next(answers[home]) for home in homes]
+        return await forwarded(self.build, self._publish_path, messages, broker=broker, ordered=ordered)
 
     async def fire(self, schedule: str | Callable[..., Any]) -> str | None:
         """Run periodic work now, in any process that has it. `schedule` is its function or its name. The app need not
