@@ -89,8 +89,9 @@ class _Library(SimpleNamespace):
 
     async def close(self) -> None: ...
 
-    async def basic_qos(self, prefetch_count: int) -> None:
-        self.socket.prefetch = prefetch_count
+    async def basic_qos(self, prefetch_count: int, global_: bool = False) -> None:
+        if not global_:
+            self.socket.prefetch = prefetch_count
 
     async def basic_cancel(self, consumer_tag: str) -> None: ...
 

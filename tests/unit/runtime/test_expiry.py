@@ -14,7 +14,7 @@ from streamfw import App, Backoff, Batch, DeadLetter, Limit, Message, SharedComm
 from streamfw.declaration import declarations
 from streamfw.jobs import Finished, Jobs
 from streamfw.message import DUE, EXPIRES, NO_HEADERS, Outgoing, new_message_id, with_due
-from streamfw.outbox import Outbox, relay
+from streamfw.outbox import Outbox, outbox, relay
 from streamfw.tables import QueueTable
 from streamfw.testing import TestApp
 from tests.helpers import eventually
@@ -151,7 +151,8 @@ async def test_the_outbox_and_forward_keep_the_deadline(tmp_path, monkeypatch, w
     seen, brokers = [], {"default": "memory://", "db": f"sqlite:///{tmp_path}/store.db"}
     handler = service(seen, max_age=0.2 if way == "late outbox" else None)
     app = App(handler, brokers=brokers, outbox=Outbox("db", always=True))
-    monkeypatch.setattr(relay, "_LATE", 0.1)
+    for module in (outbox, relay):
+        monkeypatch.setattr(module, "LATE", 0.1)
     await app.pause("relay_default")
     async with app.running():
         if way == "forward":
