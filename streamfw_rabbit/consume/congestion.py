@@ -12,7 +12,8 @@ Theory of operation
     replaces its channel too. The note is removed when a process finds the queue short and without consumers.
 
     Processes may also be configured with different sizes. So each stores its own before it consumes, unless it finds a
-    larger one. Consumers become active in the order of their starts, so none follows one with a larger prefetch.
+    larger one. It reads the note again when its consumer has started, because the size may have grown meanwhile.
+    Consumers become active in the order of their starts, so none follows one with a larger prefetch.
 """
 
 from __future__ import annotations
@@ -172,6 +173,13 @@ class Congestion:
             return False
         window.agreed = notes[_PREFETCH].count
         return window.agreed > window.size
+
+    async def missed_a_growth(self) -> bool:
+        """After a consumer has started, return whether one with a larger prefetch may have started before it."""
+        if self._notebook is None:
+            return False
+        await self.read_agreement()
+        return self._window.agreed > self._window.size
 
     async def read_agreement(self) -> None:
         """Before a channel is opened, find the largest prefetch of all consumers, and store ours if it is that one."""

@@ -148,6 +148,9 @@ class RabbitSource(Source):
             if self._suspect and not self._plan.source.exclusive:
                 await try_on_own_connection(self._consuming, self._plan)
             await self._open_on(connection)
+            while await self._congestion.missed_a_growth() and not self._stopped:
+                await self._leave()
+                await self._open_on(connection)
         except ChannelGone as error:
             self._suspect = self._suspect or may_be_ours(error.closed)
             raise

@@ -11,6 +11,7 @@ import pytest
 
 from streamfw import App, Backoff, Batch, Retry, subscriber
 from streamfw_rabbit import MemoryOffsets, RabbitBroker, RabbitQueue, Stream
+from streamfw_rabbit.consume.consumer import Consumer
 from tests.helpers import eventually, pumps_of
 from tests.rabbit.rabbit_broker_kit import new_name, raw
 from tests.rabbit.rabbit_kit import TransportName
@@ -29,6 +30,7 @@ FORMS = pytest.mark.parametrize(
     ],
 )
 TIMEOUT = 1.0
+STEP = TIMEOUT / 10
 
 
 def app_of(queue: RabbitQueue, handle: Handle, broker: RabbitBroker, batch: bool = False, **options: Any) -> App:
@@ -43,10 +45,18 @@ def app_of(queue: RabbitQueue, handle: Handle, broker: RabbitBroker, batch: bool
 
 
 def shorten_the_timeout(server: Rabbit) -> None:
+    """The server checks it only in `outlast_the_timeout`, so a pause of this process ends no channel."""
     server.evaluate(
-        "application:set_env(rabbit, channel_tick_interval, 100),"
+        "application:set_env(rabbit, channel_tick_interval, 3600000),"
         f"application:set_env(rabbit, consumer_timeout, {TIMEOUT * 1000:.0f})"
     )
+
+
+async def outlast_the_timeout(server: Rabbit) -> None:
+    """Let the timeout pass, and the server check it. A pause of the process delays these steps like our own timers."""
+    for _ in range(11):
+        await asyncio.sleep(STEP)
+    server.evaluate("[begin Channel ! tick, catch sys:get_state(Channel) end || Channel <- rabbit_channel:list()], ok")
 
 
 def gauge(app: App, name: str) -> float:
@@ -70,16 +80,17 @@ async def test_a_key_fails_for_longer_than_the_servers_timeout(
         nonlocal failures
         if fails and 0 in numbers:
             failures += 1
-            raise Retry(after=0.1)
+            raise Retry(after=STEP)
         handled.extend(numbers)
 
     app = app_of(queue, handle, RabbitBroker(own_rabbit.facts.url, transport=transport), batch)
     async with app.running():
         await app.publish_many(queue.name, range(300), key_of=lambda _: "hot")
-        await eventually(lambda: reopened(app))
+        await eventually(lambda: failures)
+        await outlast_the_timeout(own_rabbit.facts)
+        await eventually(lambda: reopened(app) and gauge(app, "open") == 300)
         for round_ in range(1, 4):
-            until = failures + TIMEOUT / 0.1
-            await eventually(lambda until=until: failures > until)
+            await outlast_the_timeout(own_rabbit.facts)
             await app.publish(queue.name, -round_, key="other")
             await eventually(lambda round_=round_: -round_ in handled)
         assert gauge(app, "prefetch") == 512
@@ -87,7 +98,7 @@ async def test_a_key_fails_for_longer_than_the_servers_timeout(
         await eventually(lambda: len(set(handled)) == 303)
         timeouts = reopened(app)
     assert list(dict.fromkeys(handled)) == [-1, -2, -3, *range(300)]
-    assert timeouts <= 2, "the server may look between a rollback and the parking"
+    assert timeouts == 1
     assert "the server's consumer_timeout is 1 s" in caplog.text
     async with raw(own_rabbit.facts) as other:
         await other.left(queue.name, 0)
@@ -112,7 +123,8 @@ async def test_slow_handlers_outlast_the_servers_timeout_and_a_deploy(
             if {0, 20} & set(numbers):
                 if 20 in numbers:
                     slow.set()
-                await asyncio.sleep(1.5 * TIMEOUT)
+                await outlast_the_timeout(own_rabbit.facts)
+                await asyncio.sleep(TIMEOUT / 2)
             running -= 1
             ended.extend((number, process) for number in numbers)
 
@@ -149,8 +161,9 @@ async def test_a_handler_is_cancelled_before_another_process_has_its_key(
         events.append("new begins")
         handled.extend(numbers)
 
+    heartbeat = 2 if fault == "black_hole" else 60
     async with Proxy.to_tcp(rabbit.host, rabbit.port) as proxy:
-        broker = RabbitBroker(rabbit.at(proxy.host, proxy.port).url, transport=transport, heartbeat=2)
+        broker = RabbitBroker(rabbit.at(proxy.host, proxy.port).url, transport=transport, heartbeat=heartbeat)
         old = app_of(queue, hangs, broker, batch, attempts=1)
         new = app_of(queue, works, RabbitBroker(rabbit.url, transport=transport), batch, attempts=1)
         async with old.running(), new.running():
@@ -180,6 +193,34 @@ async def test_a_process_with_a_smaller_prefetch_takes_the_larger_one(rabbit: Ra
     async with app_of(queue, waits, RabbitBroker(rabbit.url), prefetch=10).running() as small:
         assert gauge(small, "prefetch") == 512
     async with app_of(queue, works, RabbitBroker(rabbit.url)).running():
+        await eventually(lambda: len(handled) == 300)
+    assert handled == list(range(300))
+
+
+async def test_a_process_that_starts_while_the_prefetch_grows_takes_the_larger_one(
+    rabbit: Rabbit, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It has read the old size, and begins to consume behind the new channel of the other process."""
+    queue, begin = RabbitQueue(new_name()), Consumer.begin
+    handled: list[int] = []
+
+    async def waits(numbers: list[int]) -> None:
+        raise Retry(after=0.1)
+
+    async def works(numbers: list[int]) -> None:
+        handled.extend(numbers)
+
+    async def begin_after_the_growth(consumer: Consumer) -> None:
+        monkeypatch.setattr(Consumer, "begin", begin)
+        await old.publish_many(queue.name, range(300), key_of=lambda _: "hot")
+        await eventually(lambda: gauge(old, "open") == 300)
+        await begin(consumer)
+
+    old, new = (app_of(queue, one, RabbitBroker(rabbit.url), max_bytes=1_000_000) for one in (waits, works))
+    async with AsyncExitStack() as later:
+        async with old.running():
+            monkeypatch.setattr(Consumer, "begin", begin_after_the_growth)
+            await later.enter_async_context(new.running())
         await eventually(lambda: len(handled) == 300)
     assert handled == list(range(300))
 
