@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import tomllib
+from functools import partial
 
 import pytest
 
@@ -141,8 +142,7 @@ class Shop:
     def remind_now(self, configuration, orders):
         async def reschedule(app):
             for order in orders:
-                name, identity = f"reminders-{self.id}", f"reminder-{order}"
-                await eventually(lambda: app.reschedule(name, 0, message_id=identity))  # noqa: B023
+                await eventually(partial(app.reschedule, f"reminders-{self.id}", 0, message_id=f"reminder-{order}"))
 
         self.as_publisher(configuration, reschedule)
 
@@ -199,7 +199,7 @@ class Move:
         shop.until(lambda: len(shop.noted("shipped")) == shop.orders)
 
         if old == shop.store:  # step 5; the reminders of the new side wait in the same database, and do not count
-            assert self.remaining(BEFORE_STOP) == [f"{on_old - reminded} delayed"]
+            shop.until(lambda: self.remaining(BEFORE_STOP) == [f"{on_old - reminded} delayed"])
             shop.remind_now(configuration, range(reminded, on_old))
         self.wait_for(BEFORE_STOP)
         while self.old_workers:

@@ -51,9 +51,21 @@ async def test_a_process_that_is_cut_off_ends_its_handlers(cell):
         await start_behind_link(workers=4, lease=2 * SHORT)
         items = await held_at_work(cell, 4)
         await link.fail()
+        await cell.until("the handlers are cancelled", lambda: len(cell.ledger.of("end")) >= 4)
         if cell.form.startswith("sqlite"):
-            await cell.until("the handlers are cancelled", lambda: len(cell.ledger.of("end")) == 4)
             await link.heal()
+        await cell.start(workers=4)
+        await cell.until_handled(items)
+        assert_one_at_a_time(cell)
+
+
+@cells("", [name for name in CUT_OFF if not name.startswith("sqlite")])
+async def test_they_end_before_a_waiting_process_begins(cell):
+    """The two processes race for a twentieth of a lease's term. tests/unit/brokerkit checks that time itself."""
+    async with link_of(cell) as (link, start_behind_link):
+        await start_behind_link(workers=4, lease=6 * SHORT)
+        items = await held_at_work(cell, 4)
+        await link.fail()
         await cell.start(workers=4)
         await cell.until_handled(items)
         assert_one_at_a_time(cell)

@@ -197,8 +197,8 @@ async def test_all_consumers_of_an_order_agree_on_a_larger_prefetch(rabbit: Rabb
         await first.publish_many(name, range(300), key_of=lambda _: "hot")
         await first.publish(name, 0, key="other")
         await eventually(lambda: handled["other"])
-        assert prefetch_of(first) > 300
-        await eventually(lambda: prefetch_of(second) == prefetch_of(first))  # its new channel may still be opening
+        # Either may be the first to have a new channel, and the other one may still be opening its own.
+        await eventually(lambda: prefetch_of(first) == prefetch_of(second) > 300)
     async with third.running():
         assert prefetch_of(third) > 300
         await third.publish(name, 1, key="other")
