@@ -259,7 +259,11 @@ letter.
 The other subscribers are in the [state](observing.md) `blocked` meanwhile, which names the suspect. Their health stays
 good, because a restart would be blamed on the suspect. A suspect waits up to 30 s for running handlers. The others
 continue when it has ended, sends a request, or has run for 30 s. If the process dies after that, the suspect stays
-alone to its end next time.
+alone for up to 5 minutes next time.
+
+If another handler never ends, a suspect cannot be alone. From its fourth delivery beyond `attempts` on, a crash counts
+against it all the same. From the seventh on, so does a crash after those 5 minutes. In own tables, both hold for
+the delivery after the last attempt.
 
 | broker | evidence of a crash | crashes until the dead letter, with `attempts=3` and up to 15 workers |
 | --- | --- | --- |

@@ -12,10 +12,13 @@ happened while the message was delivered. An orderly stop adds nothing.
   `attempts`.
 - If a suspect survives for `PATIENCE`, or waits for a reply or for the limit of its key, that is stored (`recovered`
   from SURVIVED on), and other handlers run again. If the process dies then, the suspect was not alone, and next time it
-  stays alone to its end.
+  stays alone for up to `LONGEST`.
 - A handler that has outlasted `PATIENCE` is not waited for again. While it runs no suspect can be alone, so suspects
   begin at once and stop nothing.
 - Reply inboxes are never stopped, because a suspect may wait for a reply.
+- A killer may never be alone when it kills: another handler does not end, or the killer needs more than `LONGEST`. So
+  after `_SPARE` deliveries beyond its attempts, a suspect counts as alone beside running handlers. After twice as many,
+  it also does after `LONGEST`. That comes later, so a quick killer ends before an endless handler is blamed for it.
 """
 
 from __future__ import annotations
@@ -43,6 +46,8 @@ ALONE, SURVIVED = 100, 1000
 PROCESS_DIED: Final = "ProcessDied"
 # Seconds to wait until no other handler runs, and seconds that a suspect has to survive before others run again.
 PATIENCE = 30.0
+LONGEST = 300.0  # seconds that other handlers wait for a suspect that has survived before
+_SPARE: Final = 3  # deliveries
 LOOK: Final = 0.05  # seconds between two looks at a condition that has no signal
 _BURIAL: Final = 5.0  # seconds that other messages wait for a dead letter
 
@@ -153,18 +158,23 @@ class Isolator(Generic[D]):
             finally:
                 await ended((clearing,))
             quiet = not clearing.cancelled() and clearing.result()
-            alone = quiet and len(suspects) == 1
+            alone = len(suspects) == 1 and (quiet or self._beyond_attempts(suspects[0]) > _SPARE)
             begins = not clearing.cancelled() and not interrupted() and await self._evidence.note_begin(suspects, alone)
         except BaseException:
             self.end()
             raise
-        if not begins or not (quiet or recovered >= SURVIVED):  # beside a running handler, a crash would prove nothing
+        if not begins or not (quiet or alone or recovered >= SURVIVED):  # a crash would prove nothing
             self.end()
             return begins
         text = "messages %s of %r may have killed their process: they are handled apart from all others"
         self._log.warning(text, _ids(suspects), self._subscription)
         self.watch = asyncio.create_task(self._watch(suspects, recovered, alone), name="streamfw suspect")
         return True
+
+    def _beyond_attempts(self, suspect: D) -> int:
+        """Return how many deliveries, with this one, the suspect has had beyond its attempts."""
+        attempts = self._subscription.attempts
+        return 0 if attempts is None else suspect.attempt - attempts
 
     async def _clear(self, suspects: Sequence[D], insist: bool) -> bool:
         """Return whether no handler of the app runs. `insist`: wait even for those that have outlasted a wait."""
@@ -187,16 +197,17 @@ class Isolator(Generic[D]):
         return quiet
 
     async def _watch(self, suspects: Sequence[D], recovered: int, alone: bool) -> None:
-        """Let other handlers run again when the suspects have ended, need them, or have survived for `PATIENCE`."""
+        """Let other handlers run again when the suspects have ended, need them, or have survived for long enough."""
         evidence = self._evidence
-        to_its_end = alone and recovered >= SURVIVED
-        end = time.monotonic() + PATIENCE
+        stays_blamed = alone and recovered >= SURVIVED
+        end = time.monotonic() + (LONGEST if stays_blamed else PATIENCE)
         try:
             while not (over := await evidence.rests(LOOK)) and not self.needs_others.is_set():
-                if not to_its_end and time.monotonic() >= end:
+                if time.monotonic() >= end:
                     self._subscription.pump.solo.note_long_runners()
+                    stays_blamed = stays_blamed and self._beyond_attempts(suspects[0]) > 2 * _SPARE
                     break
-            await self._note_end(suspects, survived=alone and (over or not to_its_end))
+            await self._note_end(suspects, survived=alone and (over or not stays_blamed))
         finally:
             if self.watch is asyncio.current_task():
                 self.watch = None

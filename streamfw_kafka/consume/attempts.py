@@ -39,7 +39,7 @@ __all__ = ["GUILTY", "VERSION", "AttemptNotes", "Note", "State"]
 
 VERSION: Final = 2
 GUILTY: Final = 6
-"""The stored crashes of a message that has died alone. One less: it has to stay alone to its end next time."""
+"""The stored crashes of a message that has died alone. One less: it stays alone for longer next time."""
 _MOST_NOTES: Final = 10_000
 _ROOM: Final = 1280  # characters
 _TICKS: Final = 10  # per second

@@ -101,8 +101,9 @@ class Isolation(Generic[Row]):
         return pump.solo.holds(pump)
 
     async def stand_aside(self) -> None:
-        """Wait until this source has no suspects, if those of another source are about to begin."""
-        while self._excluded and not self._stopped and (self.claiming or self.waiting):  # noqa: ASYNC110
+        """Wait until this source has no suspects, if those of another source are about to begin. The pump limits the
+        wait, as for every `Source.commit_finished`."""
+        while self._excluded and not self._stopped and (self.claiming or self.waiting):  # noqa: ASYNC110, no signal
             await asyncio.sleep(LOOK / 5)
 
     def _are_behind(self, suspects: Sequence[Row]) -> bool:

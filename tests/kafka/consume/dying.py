@@ -16,6 +16,7 @@ FORMS = {
     "transactional": {"workers": 2, "transactional": True, "publishes": f"{name}.out"},
     "batch": {"batch": Batch(50, wait=0.01), "workers": 2},
     "neighbour": {"workers": 4},
+    "never alone": {},
 }
 
 
@@ -37,6 +38,14 @@ async def neighbour(number: int) -> None:
 
 
 async def main():
+    if form == "never alone":  # as if a handler of another subscriber never ended
+        from streamfw.brokerkit.solo import Solo
+
+        async def enter_in_vain(*arguments, enter=Solo.enter):
+            await enter(*arguments)
+            return False
+
+        Solo.enter = enter_in_vain
     handlers = [subscriber(name, attempts=3, **FORMS[form])(handle_all if form == "batch" else handle)]
     handlers += [neighbour] if form == "neighbour" else []
     broker = KafkaBroker(url, create_topics=True, partitions=1, static_member="one")  # no wait for the dead member

@@ -70,6 +70,7 @@ async def text_of(kafka, name):
         pytest.param("ordered", 1000, [999], 3, marks=soak),
         pytest.param("batch", 1000, [500], 4, marks=soak),
         pytest.param("neighbour", 1000, [500], 3, marks=soak),
+        pytest.param("never alone", 20, [11], 8, marks=soak),
         pytest.param("workers", 1000, [500, 502, 701], 6, marks=soak),
     ],
 )
