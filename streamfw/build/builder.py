@@ -599,12 +599,19 @@ def _unread(
     tables: TableHomes,
 ) -> Iterator[str]:
     """Yield a warning for each publisher whose name the app reads only on another broker. A handler that passes its own
-    name on is a bridge."""
+    name on is a bridge. Also warn where another app may still expect the messages of a table's handler in the store."""
     found = [(repr(one), tables.broker_of(one.broker, one.name), one.name) for one in publishers]
     for one in subscribers:
         d = one.declaration
         targets = [*(target for target, _ in one.compiled.publishers.values()), *filter(None, [d.publishes])]
         found += [(d.where, *place) for place in map(one.place_of, targets) if place[1] != d.name]
+        for name in dict.fromkeys(target for target in targets if tables.has_left_store(d, target)):
+            if not any(other.name == name for other in declared):
+                yield (
+                    f"{d.where} publishes to {name!r} on the default broker, and no longer on {d.broker!r}. If another "
+                    f"app reads it in that database, write Publisher({name!r}, broker={d.broker!r}); otherwise "
+                    f"Publisher({name!r}) ends this warning"
+                )
     for where, broker, name in dict.fromkeys(found):
         if (read := [d.broker for d in declared if d.name == name]) and broker not in read:
             yield (

@@ -86,6 +86,12 @@ class TableHomes:
             broker = d.publishes_on or d.broker
         return self.broker_of(broker, name), name
 
+    def has_left_store(self, d: Declaration, target: str | QueueTable | PublishTarget) -> bool:
+        """Return whether the messages for a target go to the default broker, although the code names the store as the
+        subscriber's broker. Earlier releases published them in the store."""
+        names_store = isinstance(d.source, QueueTable) and d.broker == self._store and d.name not in self.moved
+        return names_store and isinstance(target, str) and self.place_of(d, target)[0] == "default"
+
     def _stays_in_store(self, target: str | QueueTable) -> bool:
         """Return whether it is a table, or a name that is read in the store."""
         if isinstance(target, QueueTable) or target in self._read_in_store:

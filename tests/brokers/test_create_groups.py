@@ -12,17 +12,8 @@ from streamfw.memory.broker import MemoryConnection
 from streamfw_kafka import Topic
 from streamfw_postgres import Change, Log, PostgresOffsets, Wal
 from streamfw_rabbit import Stream
+from tests.brokers.store_kit import collector
 from tests.helpers import eventually
-
-
-def reader(source, **options):
-    got = []
-
-    @subscriber(source, **options)
-    async def read(number: int) -> None:
-        got.append(number)
-
-    return read, got
 
 
 @pytest.mark.parametrize(
@@ -39,7 +30,7 @@ async def test_a_group_that_starts_at_the_end_starts_where_it_was_created(kind, 
     else:
         brokers["default"] = request.getfixturevalue("rabbit").url
         source = Stream(name, offset="next", store=PostgresOffsets(database.dsn, schema="offsets"))
-    read, got = reader(source)
+    read, got = collector(source)
     await App(read, name=f"first-{name}", brokers=brokers).create_groups()
     async with App(brokers=brokers).running() as web:
         await web.publish(name, 1)
@@ -93,9 +84,9 @@ async def test_a_process_starts_without_the_right_for_the_groups_of_others(monke
     async def audit(number: int) -> None: ...
 
     monkeypatch.setattr(MemoryConnection, "create_group", refuse)
-    read, got = reader("orders")
+    read, got = collector("orders")
     app = App(read, audit, name="shop", broker=MemoryBroker())
-    app.settings.only = ["read"]
+    app.settings.only = ["collect"]
     async with app.running():
         await app.publish("orders", 1)
         await eventually(lambda: got == [1])

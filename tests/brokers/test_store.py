@@ -15,37 +15,25 @@ from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_asyn
 from typer.testing import CliRunner
 
 from streamfw import App, Backoff, Batch, Limit, Message, Publisher, Shared, SyncPublisher, every, subscriber
-from streamfw.broker import Capabilities, Delivery, Subscription
+from streamfw.broker import Delivery, Subscription
 from streamfw.cli.commands import make_program
 from streamfw.errors import Duplicate, Rejected, Unsupported
 from streamfw.inbox import Inbox
 from streamfw.integrations.sync import SyncApp
-from streamfw.limit import RateStore
-from streamfw.memory import MemoryBroker
 from streamfw.orm.sqlalchemy import Sessions
 from streamfw.outbox import Outbox, Tracked
 from streamfw.runtime import reservations
-from streamfw.scheduling.store import ScheduleStore
 from streamfw.testing import TestApp
-from streamfw.unique import UniqueMessages
 from streamfw_kafka import Topic
 from streamfw_kafka.errors import response_error, translated
 from streamfw_rabbit.errors import AccessRefused
 from streamfw_redis.errors import Forbidden
 from streamfw_sqlite import Transaction
+from tests.brokers.store_kit import Bare, collector, sql
 from tests.helpers import eventually, pumps_of
 
 AT_ONCE = Backoff(first=0.001, max=0.001)
 NO_TOPIC_RIGHT = translated(response_error(29), "publishing")
-
-
-class Bare(MemoryBroker):
-    """Like Kafka, it has no delays, limits, schedules or unique messages."""
-
-    capabilities = Capabilities(retry=True, release=True, dead_letter=True, replies=True, ordered_by=frozenset({"key"}))
-
-    def offers(self, contract):
-        return contract not in (UniqueMessages, RateStore, ScheduleStore) and super().offers(contract)
 
 
 class Shop:
@@ -60,9 +48,8 @@ class Shop:
         brokers = {"default": options.pop("default", None) or self.default(), "db": self.url}
         return App(*handlers, **{"name": "shop", "brokers": brokers, "store": "db"} | options)
 
-    def rows(self, sql="select id from sale order by id"):
-        with closing(sqlite3.connect(self.path, timeout=30)) as connection:
-            return [row[0] for row in connection.execute(sql)]
+    def rows(self, statement="select id from sale order by id"):
+        return [row[0] for row in sql(self.path, statement)]
 
 
 @pytest.fixture
@@ -76,16 +63,6 @@ def shop(request, tmp_path):
     if request.param == "bare":
         return request.getfixturevalue("bare")
     return Shop(tmp_path / "shop.db", lambda: f"sqlite:///{tmp_path}/messages.db")
-
-
-def collector(name, **options):
-    got = []
-
-    @subscriber(name, **options)
-    async def collect(number: int) -> None:
-        got.append(number)
-
-    return collect, got
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ from streamfw import App, DeadLetter, Publisher, QueueTable, subscriber
 from streamfw.integrations.sync import SyncApp
 from streamfw.jobs import Finished, Jobs
 from streamfw.testing import TestApp
+from tests.brokers.store_kit import collector, sql
 from tests.brokers.test_moving import url_of
 from tests.helpers import eventually
 
@@ -23,11 +24,6 @@ TABLE = QueueTable("mail", id="id", form="lease", leased_until="locked_until", m
 
 class Mail(msgspec.Struct):
     number: int
-
-
-def sql(path, statement):
-    with closing(sqlite3.connect(path, timeout=30, isolation_level=None)) as connection:
-        return connection.execute(statement).fetchall()
 
 
 @pytest.fixture
@@ -43,16 +39,6 @@ def default(request, tmp_path):
 
 def shop(store, default, *handlers, **options):
     return App(*handlers, name="shop", store="db", brokers={"default": default, "db": f"sqlite:///{store}"}, **options)
-
-
-def collector(name, **options):
-    got = []
-
-    @subscriber(name, **options)
-    async def collect(number: int) -> None:
-        got.append(number)
-
-    return collect, got
 
 
 @pytest.mark.parametrize("options", [{}, {"broker": "db"}])
@@ -141,6 +127,39 @@ async def test_a_name_that_is_read_in_the_store_stays_there(store, default):
     sql(store, "insert into mail (number) values (7)")
     async with shop(store, default, send, collect).running():
         await eventually(lambda: got == [7])
+
+
+@pytest.mark.parametrize("options", [{}, {"broker": "db"}])
+@pytest.mark.parametrize("own_reader", [False, True])
+def test_a_handler_that_used_to_publish_in_the_store_is_warned(store, default, options, own_reader):
+    """Another app may read there."""
+
+    @subscriber(TABLE, publishes="sent", **options)
+    async def send(mail: Mail, audit: Annotated[Publisher[int], "audit"]) -> int: ...
+
+    readers = [collector(name)[0] for name in ("sent", "audit")] if own_reader else []
+    warnings = [text for text in shop(store, default, send, *readers).build().warnings if "reads it in" in text]
+    assert len(warnings) == (2 if options and not own_reader else 0)
+    for name, text in zip(("audit", "sent"), warnings, strict=False):
+        assert f"write Publisher({name!r}, broker='db')" in text
+
+
+@pytest.mark.parametrize("transactional", [False, True])
+@pytest.mark.parametrize("broker", ["db", "default"])
+async def test_a_publisher_names_the_broker_on_which_another_app_reads(store, default, broker, transactional):
+    target = Publisher[int]("sent", broker=broker)
+
+    @subscriber(TABLE, broker="db", publishes=target, transactional=transactional)
+    async def send(mail: Mail, audit: Annotated[Publisher[int], target]) -> int:
+        await audit.publish(-mail.number)
+        return mail.number
+
+    collect, got = collector("sent")
+    sql(store, "insert into mail (number) values (7)")
+    another = App(collect, name="another", broker=f"sqlite:///{store}" if broker == "db" else default)
+    async with another.running(), shop(store, default, send).running() as app:
+        await eventually(lambda: sorted(got) == [-7, 7])
+        assert not app.build().warnings
 
 
 async def test_a_table_with_a_named_broker_can_be_passed_on_under_its_name(store, default):
