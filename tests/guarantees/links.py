@@ -47,19 +47,25 @@ async def _proxied(stack, url):
 
 
 @asynccontextmanager
-async def link_of(cell):
-    """Yield the link to the server that knows who has a message, and a function that starts a member behind it."""
-    direct = cell.site
+async def way_to(form, direct):
+    """Yield the link to the server that knows who has a message, and the site as it is reached through that link."""
     async with AsyncExitStack() as stack:
-        if FORMS[cell.form].server == "sqlite":
+        if FORMS[form].server == "sqlite":
             file = sqlite3.connect(direct.directory / "queues.db", timeout=120, isolation_level=None)
-            link, site = LockedFile(stack.enter_context(closing(file))), direct
-        elif cell.form == "shared_topic":
+            yield LockedFile(stack.enter_context(closing(file))), direct
+        elif form == "shared_topic":
             proxy, url = await _proxied(stack, direct.store)
-            link, site = Network(proxy), replace(direct, store=url)
+            yield Network(proxy), replace(direct, store=url)
         else:
             proxy, url = await _proxied(stack, direct.url)
-            link, site = Network(proxy), replace(direct, url=url)
+            yield Network(proxy), replace(direct, url=url)
+
+
+@asynccontextmanager
+async def link_of(cell):
+    """Yield the link of `way_to`, and a function that starts a member behind it."""
+    direct = cell.site
+    async with way_to(cell.form, direct) as (link, site):
 
         async def start(**options):
             cell.site = site

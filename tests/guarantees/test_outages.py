@@ -3,43 +3,94 @@
 import asyncio
 import re
 
+from streamfw import App, Limit, subscriber
+from streamfw.brokerkit.leases.term import term_of
+from streamfw.inbox import Inbox
+from streamfw.runtime import reservations
+from tests.brokers.store_kit import Bare
+from tests.helpers import eventually
+
 from .cell import CELLS, cells
-from .links import link_of
+from .forms import FORMS
+from .links import link_of, way_to
 
 LEASED = [name for name in CELLS if re.match(r"sqlite|redis|stored_redis|shared|\w+_(lease|fair)", name)]
 # Without an order, and on a server whose outage shows as an error. A shared reader's journal ends leases by itself.
 SPARED = [name for name in LEASED if name.endswith("-none") and not name.startswith(("sqlite", "shared"))]
 
 
-async def assert_runs_once(cell, link, outage, after):
-    """Interrupt the link for `outage` seconds, `after` seconds after some long handlers have begun."""
-    items = await cell.publish(*cell.items(3, act="hold"))
-    await cell.until("the handlers run", lambda: all(map(cell.begins, items)))
+async def interrupt(link, after, outage):
     await asyncio.sleep(after)
     await link.fail()
     await asyncio.sleep(outage)
     await link.heal()
-    await cell.until("all members work again", lambda: all(cell.states().values()))
-    await cell.fence()
-    await cell.start()  # it claims at once, so it finds any lease that has ended
-    await cell.fence()
-    await cell.stay_quiet()
-    cell.open_gate()
-    await cell.until_handled(items)
+
+
+async def assert_runs_once(cell, lease, after, outage):
+    """Cut two members off for `outage` seconds, `after` seconds after some long handlers have begun."""
+    async with link_of(cell) as (link, start_behind_link):
+        for _ in range(2):
+            await start_behind_link(lease=lease, workers=8)
+        items = await cell.publish(*cell.items(3, act="hold"))
+        await cell.until("the handlers run", lambda: all(map(cell.begins, items)))
+        await interrupt(link, after, outage)
+        await cell.until("all members work again", lambda: all(cell.states().values()))
+        await cell.fence()
+        await cell.start()  # it claims at once, so it finds any lease that has ended
+        await cell.fence()
+        await cell.stay_quiet()
+        cell.open_gate()
+        await cell.until_handled(items)
     assert [cell.attempts(item) for item in items] == [[1]] * 3
 
 
 @cells("sqlite_lease-key", LEASED)
 async def test_an_outage_that_is_shorter_than_the_lease_repeats_nothing(cell):
-    async with link_of(cell) as (link, start_behind_link):
-        await start_behind_link(lease=6, workers=8)
-        await start_behind_link(lease=6, workers=8)
-        await assert_runs_once(cell, link, outage=5, after=1.5)
+    await assert_runs_once(cell, lease=12, after=3.5, outage=10)  # a busy machine may add 3 s
 
 
 @cells("postgres_lease-none", SPARED)
 async def test_a_longer_outage_of_all_processes_repeats_nothing_without_an_order(cell):
-    async with link_of(cell) as (link, start_behind_link):
-        await start_behind_link(lease=4, workers=8)
-        await start_behind_link(lease=4, workers=8)
-        await assert_runs_once(cell, link, outage=6, after=0)
+    await assert_runs_once(cell, lease=9, after=0, outage=12.5)  # they may reconnect 3 s apart
+
+
+@cells("postgres_lease-none", [f"{server}_lease-none" for server in ("sqlite", "postgres", "mysql")])
+async def test_claims_of_the_inbox_and_permits_outlast_a_shorter_outage_of_the_store(cell_name, site, monkeypatch):
+    form, lease = cell_name.partition("-")[0], 7.0
+    monkeypatch.setattr(reservations, "LEASE", lease)
+    begun, gate = [], asyncio.Event()
+    inboxes = {name: Inbox(mode="claim", lease=lease) for name in ("cut_off", "rival")}
+
+    def replica(name, site):
+        @subscriber("orders", middleware=[inboxes[name]])
+        async def claimed(number: int) -> None:
+            begun.append((name, "order"))
+            await gate.wait()
+
+        @subscriber("calls", limit=Limit(1))
+        async def limited(number: int) -> None:
+            begun.append((name, "call"))
+            await gate.wait()
+
+        brokers = {"default": Bare(f"memory://{site.name}{name}"), "db": FORMS[form].brokers(site)["default"]}
+        return App(claimed, limited, name=site.name, brokers=brokers, store="db", drain_timeout=0.1)
+
+    async def publish(app):
+        await app.publish("orders", 1, message_id="the same")
+        await app.publish("calls", 1)
+
+    async with (
+        way_to(form, site) as (link, behind_link),
+        replica("cut_off", behind_link).running() as cut_off,
+        replica("rival", site).running() as rival,
+    ):
+        await publish(cut_off)
+        await eventually(lambda: len(begun) == 2)
+        await publish(rival)
+        await interrupt(link, after=2.1, outage=5.2)  # a busy machine may add 3 s
+        await asyncio.sleep(term_of(lease) - 5.2)  # what was stored before the outage has ended
+        await eventually(lambda: cut_off.health().ok and rival.health().ok)
+        assert sorted(begun) == [("cut_off", "call"), ("cut_off", "order")]
+        gate.set()
+        await eventually(lambda: len(begun) > 2 and inboxes["rival"].gauges()["duplicates"])
+    assert begun[2:] == [("rival", "call")]
