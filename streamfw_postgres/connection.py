@@ -24,8 +24,9 @@ from streamfw.store.few_connections import FewConnections, Purpose
 from streamfw.store.transactions import Transactions
 from streamfw.tables import QueueTable
 from streamfw.tables.decoding import RowBodies
+from streamfw.tables.groups import DatabaseGroups
 from streamfw.tables.locked import LockedSource
-from streamfw.tables.routes import FindsTables, TableRoutes
+from streamfw.tables.routes import TableRoutes
 from streamfw.tables.source import RowSource
 from streamfw_postgres.advisory.locks import AdvisoryLocks
 from streamfw_postgres.advisory.source import AdvisorySource
@@ -108,7 +109,7 @@ class PostgresConnection(
     Transactions,
     Emitting,
     FewConnections,
-    FindsTables,
+    DatabaseGroups,
     Connection,
 ):
     """Created by `PostgresBroker`. Publishing, listening and renewing have a session each. All other statements share
@@ -304,34 +305,30 @@ class PostgresConnection(
         async with self._opening:
             return await self._log.open(subscription)
 
-    async def has_table(self, table: QueueTable) -> bool:
-        """See `FindsTables.has_table`."""
-        try:
-            await self.own_tables.shape(table)
-        except BrokerRefused as error:
-            if error.transient:
-                raise
-            return False
-        return True
-
     async def create_group(self, subscription: Subscription, among: Sequence[Subscription]) -> str | None:
-        """See `Connection.create_group`."""
+        """See `Connection.create_group`. One slot may serve subscriptions of several names."""
         self.check_open()
-        source = subscription.source
-        if isinstance(source, LogSource):
-            async with self._opening:
-                await self._log.create_slots(subscription, among)
-            return None
-        if isinstance(source, QueueTable):
-            await self.own_tables.rows(subscription, source)  # the table is the queue, so it is only checked
-            return None
-        siblings = [one for one in among if one.name == subscription.name]
+        if not isinstance(subscription.source, LogSource):
+            return await super().create_group(subscription, among)
+        async with self._opening:
+            await self._log.create_slots(subscription, among)
+        return None
+
+    async def read_table(self, table: QueueTable) -> None:
+        """See `DatabaseGroups.read_table`."""
+        await self.own_tables.shape(table)
+
+    async def check_table(self, subscription: Subscription, table: QueueTable) -> None:
+        """See `DatabaseGroups.check_table`."""
+        await self.own_tables.rows(subscription, table)
+
+    async def register_group(self, subscription: Subscription, siblings: Sequence[Subscription]) -> None:
+        """See `DatabaseGroups.register_group`."""
         await register_siblings(self.shared("registering groups", _COPYING), self.settings.schema, siblings)
-        if isinstance(source, Shared):
+        if isinstance(subscription.source, Shared):
             await self.create_shared(subscription)
         else:
             await self._subscribe(subscription)
-        return None
 
     def _check(self, subscription: Subscription) -> None:
         self.check_open()

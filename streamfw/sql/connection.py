@@ -36,9 +36,9 @@ from streamfw.outbox.relay_registry import RelayRegistry, RelayStore
 from streamfw.outbox.tracked_messages import TrackedMessages, TrackedStore
 from streamfw.store.jobs import JobStore, Records
 from streamfw.store.transactions import Transactions, UnitOfWork
+from streamfw.tables.groups import DatabaseGroups
 from streamfw.tables.letters import TableLetters
 from streamfw.tables.options import QueueTable
-from streamfw.tables.routes import FindsTables
 from streamfw.tables.source import RowSource
 from streamfw.unique import UniqueMessages
 
@@ -98,7 +98,7 @@ class SqlConnection(
     RelayStore,
     RateStore,
     UniqueMessages,
-    FindsTables,
+    DatabaseGroups,
     Connection,
 ):
     """A back end adds `begin`, which creates the tables, and `layout_of`. `lease` and `poll` are seconds."""
@@ -140,38 +140,31 @@ class SqlConnection(
             await self.database.write(partial(self.standard.register_all, name=name, groups=groups))
         return ()
 
-    async def has_table(self, table: QueueTable) -> bool:
-        """See `FindsTables.has_table`."""
+    async def read_table(self, table: QueueTable) -> None:
+        """See `DatabaseGroups.read_table`."""
         if (inserts := self.standard.inserts) is None:
-            return False
+            raise BrokerRefused(f"this connection has no table {table.table!r}")
+        await self.database.read(lambda session: inserts.read_layout(session, table))
 
-        async def look(session: Session) -> None:
-            await inserts.read_layout(session, table)
+    async def check_table(self, subscription: Subscription, table: QueueTable) -> None:
+        """See `DatabaseGroups.check_table`."""
+        self._check(subscription)
+        await self.layout_of(subscription)
 
-        try:
-            await self.database.read(look)
-        except BrokerRefused as error:
-            if error.transient:
-                raise
-            return False
-        return True
-
-    async def create_group(self, subscription: Subscription, among: Sequence[Subscription]) -> str | None:
-        """See `Connection.create_group`."""
-        for mistake in name_mistakes(self.standard, subscription):
-            raise BrokerRefused(f"{subscription!r}: {mistake}")
-        if isinstance(subscription.source, QueueTable):
-            await self.layout_of(subscription)  # the table is the queue, so it is only checked
-            return None
-        await self.expect([one for one in among if one.name == subscription.name])
+    async def register_group(self, subscription: Subscription, siblings: Sequence[Subscription]) -> None:
+        """See `DatabaseGroups.register_group`."""
+        self._check(subscription)
+        await self.expect(siblings)
         await self.database.write(partial(self._register, subscription=subscription))
-        return None
 
-    async def open(self, subscription: Subscription) -> Source:
-        """See `Connection.open`."""
+    def _check(self, subscription: Subscription) -> None:
         self.check_open()
         for mistake in name_mistakes(self.standard, subscription):
             raise BrokerRefused(f"{subscription!r}: {mistake}")
+
+    async def open(self, subscription: Subscription) -> Source:
+        """See `Connection.open`."""
+        self._check(subscription)
         lease = term_of(getattr(subscription.source, "lease", None) or self._lease)
         rows: SqlRows
         if isinstance(subscription.source, QueueTable):

@@ -1,0 +1,49 @@
+"""The groups of a database, whose queues are standard ones or a service's own tables."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Sequence
+
+from streamfw.broker import Subscription
+from streamfw.errors import BrokerRefused
+
+from .options import QueueTable
+from .routes import FindsTables
+
+__all__ = ["DatabaseGroups"]
+
+
+class DatabaseGroups(FindsTables):
+    """`create_group` and `has_table` for a database's connection, which names this class before `Connection`. The back
+    end supplies the statements, which raise `BrokerError`."""
+
+    @abstractmethod
+    async def read_table(self, table: QueueTable) -> None:
+        """Read the columns of a table. Raises `BrokerRefused` if it is missing."""
+
+    @abstractmethod
+    async def check_table(self, subscription: Subscription, table: QueueTable) -> None:
+        """Raise `BrokerRefused` unless the table can serve the subscription."""
+
+    @abstractmethod
+    async def register_group(self, subscription: Subscription, siblings: Sequence[Subscription]) -> None:
+        """Register the group of a standard queue. `siblings`: the app's subscriptions to its name, also this one."""
+
+    async def has_table(self, table: QueueTable) -> bool:
+        """See `FindsTables.has_table`."""
+        try:
+            await self.read_table(table)
+        except BrokerRefused as error:
+            if error.transient:
+                raise
+            return False
+        return True
+
+    async def create_group(self, subscription: Subscription, among: Sequence[Subscription]) -> str | None:
+        """See `Connection.create_group`. A service's table is the queue itself, so it is only checked."""
+        if isinstance(subscription.source, QueueTable):
+            await self.check_table(subscription, subscription.source)
+        else:
+            await self.register_group(subscription, [one for one in among if one.name == subscription.name])
+        return None
