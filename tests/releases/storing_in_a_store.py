@@ -55,7 +55,7 @@ async def jobs(store, url, broker=None):
             for text in ("done", "dead"):
                 await worker.publish("work", text, message_id=text)
             sets = await publish_sets("half")
-            while await ended(sets[0]) != [1, 1]:  # noqa: ASYNC110
+            while await ended(sets[0]) != [1, 1]:  # noqa: ASYNC110, only the store knows
                 await asyncio.sleep(0.02)
         async with web.running():
             for text in ("cancelled", "waiting"):

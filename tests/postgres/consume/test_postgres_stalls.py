@@ -54,7 +54,7 @@ async def test_a_process_does_not_begin_again_what_it_still_handles(database, mo
     async def handle(message: Message) -> None:
         runs.append(message.body)
         if len(runs) == 1:
-            time.sleep(term_of(1) + 0.2)  # noqa: ASYNC251
+            time.sleep(term_of(1) + 0.2)  # noqa: ASYNC251, it has to block the loop
             for other in (b"1", b"2", b"3"):
                 await asyncio.sleep(0.1)
                 await on.publish("q", other, key="b")
