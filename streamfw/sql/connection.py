@@ -144,7 +144,11 @@ class SqlConnection(
         """See `DatabaseGroups.read_table`."""
         if (inserts := self.standard.inserts) is None:
             raise BrokerRefused(f"this connection has no table {table.table!r}")
-        await self.database.read(lambda session: inserts.read_layout(session, table))
+
+        async def look(session: Session) -> None:
+            await inserts.read_layout(session, table)
+
+        await self.database.read(look)
 
     async def check_table(self, subscription: Subscription, table: QueueTable) -> None:
         """See `DatabaseGroups.check_table`."""
