@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from streamfw.broker import Health
 from streamfw.brokerkit.signal import Signal
-from streamfw.errors import Blocked, BrokerError, OutcomeUnknown, Unavailable
+from streamfw.errors import Blocked, BrokerError, BrokerUnavailable, OutcomeUnknown, Unavailable
 
 from .arrival import Arrival
 
@@ -43,7 +43,13 @@ class Reachability:
             self._waiting.discard(signal)
 
     def works(self) -> None:
-        """Let all others retry at once, because the broker works again."""
+        """Let all others retry at once, because the broker works again.
+
+        A publish that failed in the outage no longer fails health: a process that is not ready gets no requests, and
+        so may never publish again.
+        """
+        if isinstance(self.refusal, Unavailable | OutcomeUnknown | BrokerUnavailable):
+            self._last = -math.inf
         now = self._clock()
         if now - self._woke >= WAKE_EVERY:
             self._woke = now

@@ -9,7 +9,7 @@ import pytest
 
 from streamfw import App, subscriber
 from streamfw.brokerkit.signal import Signal
-from streamfw.errors import PublishError, Rejected, SettleBlocked, SettleError, Unavailable
+from streamfw.errors import Blocked, PublishError, Rejected, SettleBlocked, SettleError, Unavailable
 from streamfw.memory.broker import MemoryBroker, MemoryConnection
 from streamfw.message import Outgoing
 from streamfw.outcome import Ack
@@ -55,6 +55,19 @@ def test_publishing_is_unhealthy_after_some_seconds_and_not_for_ever() -> None:
     reachability.publish_failed(Unavailable("disk full"))
     reachability.publish_worked()
     assert reachability.health().ok
+
+
+@pytest.mark.parametrize(("error", "is_over"), [(Unavailable("away"), True), (Blocked("memory alarm"), False)])
+def test_the_end_of_an_outage_needs_no_publish_to_show_in_health(error, is_over):
+    now = 0.0
+    reachability = Reachability(lambda: now)
+    reachability.publish_failed(error)
+    now += PATIENCE
+    assert not reachability.health().ok
+    reachability.works()
+    assert reachability.health().ok == is_over
+    reachability.publish_failed(error)
+    assert not reachability.health().ok, "publishing has failed all along"
 
 
 async def test_a_subscriber_is_back_with_the_first_other_one(monkeypatch: pytest.MonkeyPatch) -> None:
