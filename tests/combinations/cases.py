@@ -332,14 +332,20 @@ def _with_a_history(given, rng):
 
 
 def random_cases(seed, count, given=None):
-    """Return cases that build. Each begins with one random value, so that rare values come often enough."""
-    rng, found = random.Random(seed), []
+    """Return cases that build. Each begins with one random value, so that rare values come often enough.
+
+    Each has a generator of its own, so that a new exclusion changes few of them.
+    """
+    found = []
     values = [(axis, value) for axis in AXES for value in AXES[axis]]
-    if completed(given or {}, rng) is None:
+    if completed(given or {}, random.Random(seed)) is None:
         raise ValueError("no case that builds has these values")
-    while len(found) < count:
-        if case := _with_a_history(dict([rng.choice(values)]) | (given or {}), rng):
-            found.append(case)
+    for number in range(count):
+        rng = random.Random(f"{seed} {number}")
+        case = None
+        while case is None:
+            case = _with_a_history(dict([rng.choice(values)]) | (given or {}), rng)
+        found.append(case)
     return found
 
 

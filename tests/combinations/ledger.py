@@ -50,7 +50,7 @@ class Entry(msgspec.Struct, omit_defaults=True, repr_omit_defaults=True):
     - of handlers: begin, handled, failed, ill and end, which share a `call`; acted, misnamed, rolled back, merged
     - of replicas: blocked, unblocked, paused, resumed
     - of providers: provided, cleaned up
-    - of the scenario: released, give up, cancelled, saturated, finished
+    - of the scenario: released, give up, cancelled, saturated, finished, over
     - of its history: starting, subscribed, stopping, drained, killed, pause, resume, away, back, recovered, and
       settling and settled, between which the replicas have had time to store the outcomes that they had
     - of mishaps: stuck, crashed, traceback

@@ -9,6 +9,7 @@ from http.client import HTTPConnection
 
 from tests.services.postgres import free_port
 
+from .economy import know_array_types
 from .ledger import CURRENT, REPLICA, Ledger, LogToLedger
 from .service import Service
 
@@ -59,7 +60,7 @@ class Process:
     def __init__(self, case, site, role, name, **options):
         self.name, self.role = name, role
         context = multiprocessing.get_context("forkserver")
-        context.set_forkserver_preload([__name__, "uvicorn", "starlette.applications", "prometheus_client", "uvloop"])
+        context.set_forkserver_preload([f"{__package__}.preloaded"])
         self._port, self.started = free_port(), False
         self._process = context.Process(target=_run, args=(case, site, role, name, options, self._port), daemon=True)
         self._process.start()
@@ -101,6 +102,7 @@ def _run(case, site, role, name, options, port):
     CURRENT.set(ledger)
     REPLICA.set(name)
     LogToLedger().install()
+    know_array_types(case, site.array_types)
     try:
         Service(case, site, ledger, role, name, **options).app.run()
     except BaseException as error:

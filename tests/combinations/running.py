@@ -1,7 +1,6 @@
 """Runs many cases at the same time. Worker processes do it, because cases configure logging and Django."""
 
 import asyncio
-import gc
 import pickle
 import subprocess
 import sys
@@ -12,9 +11,11 @@ from contextlib import ExitStack, asynccontextmanager, closing
 from pathlib import Path
 
 import asyncpg
+import uvloop
 
 from . import excuses, oracle
 from .cases import random_cases
+from .economy import collect_less
 from .ledger import CURRENT, Ledger, LogToLedger
 from .site import site_of
 
@@ -23,8 +24,12 @@ _WORKER = [sys.executable, "-c", f"from {__name__} import work; work()"]
 
 
 def run(cases, servers, directory, *, processes=1, at_once=AT_ONCE, patience=PATIENCE):
-    """Run all cases. Return a report of each that failed, and the counts. The ledgers stay in `directory`."""
+    """Run all cases. Return a report of each that failed, and the counts. The ledgers stay in `directory`.
+
+    A case that has passed in this directory does not run again.
+    """
     jobs = [(case, directory / f"{number}.jsonl") for number, case in enumerate(cases)]
+    open_jobs = [job for job in jobs if _is_open(*job)]
     with ExitStack() as stack:
         workers = []
         for number in range(processes):
@@ -32,7 +37,7 @@ def run(cases, servers, directory, *, processes=1, at_once=AT_ONCE, patience=PAT
             stack.callback(worker.wait)
             stack.callback(worker.kill)
             with worker.stdin:
-                pickle.dump((jobs[number::processes], servers, at_once, patience), worker.stdin)
+                pickle.dump((open_jobs[number::processes], servers, at_once, patience), worker.stdin)
             workers.append(worker)
         codes = [worker.wait() for worker in workers]
     assert not any(codes), f"the workers ended with {codes}"
@@ -46,12 +51,26 @@ def run(cases, servers, directory, *, processes=1, at_once=AT_ONCE, patience=PAT
             counts.update(kills=len(ledger.of("killed")))
             causes.update(cause for _, _, cause in excuses.repeats(case, ledger, oracle.groups_of(case)))
     more = {"faults": {"cases": len(cases)}, "duplicates": causes.total(), "duplicates_by_cause": dict(causes)}
+    more["run_again"] = len({path.stem for path in directory.glob("*.failed-*")})
     return list(filter(None, reports)), {**counts, **more}
 
 
+def _is_open(case, path):
+    """Return whether the case has yet to pass, and clear its place if so. The ledger of a failure is kept."""
+    with closing(Ledger(path)) as ledger:
+        has_run = [entry.text for entry in ledger.of("over")] == [str(case)]
+        if has_run and not oracle.judge(case, ledger):
+            return False
+    if has_run:
+        path.rename(path.with_suffix(f".failed-{time.time_ns()}"))
+    else:
+        path.unlink()
+    return True
+
+
 def soak_round(servers, directory, seed):
-    """Run 250 random cases, and return their counts. Fails with all cases that failed."""
-    failures, counts = run(random_cases(seed, 250), servers, directory, processes=2)
+    """Run 2,000 random cases, and return their counts. Fails with all cases that failed."""
+    failures, counts = run(random_cases(seed, 2000), servers, directory, processes=2, at_once=2 * AT_ONCE)
     assert not failures, f"{len(failures)} cases failed:\n" + "\n".join(failures)
     return counts
 
@@ -63,7 +82,7 @@ def _report(case, path, ledger):
 
 def work():
     LogToLedger().install()
-    asyncio.run(_work(*pickle.load(sys.stdin.buffer)))
+    uvloop.run(_work(*pickle.load(sys.stdin.buffer)))
 
 
 class _Room:
@@ -96,7 +115,7 @@ async def _work(jobs, servers, at_once, patience):
     from .replicas import note_crash  # only workers pay for the imports of all drivers
     from .scenario import Scenario
 
-    gc.freeze()
+    collect_less()
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(4 * at_once))
     room = _Room(at_once)
 
@@ -110,6 +129,7 @@ async def _work(jobs, servers, at_once, patience):
                         await Scenario(case, site, proxies, ledger, patience).run()
                 except Exception as error:
                     note_crash(ledger, error)
+                ledger.note("over", text=str(case))
                 if report := _report(case, path, ledger):
                     print(report, flush=True)
 

@@ -21,6 +21,7 @@ from tests.services.pgbouncer import pgbouncer
 from tests.services.proxy import Proxy
 
 from . import logins
+from .economy import know_array_types, read_array_types
 from .ledger import BACK, NEW, OTHER, TIMEOUT
 
 _SETTINGS = {
@@ -65,6 +66,7 @@ set role service;
 @dataclass
 class Servers:
     postgres: postgres.Postgres
+    array_types: dict
     kafka: kafka.Kafka | None
     rabbit: rabbit.Rabbit | None
     impatient_rabbit: rabbit.Rabbit | None  # its consumer_timeout is scaled down
@@ -84,6 +86,7 @@ def servers(directory, cases=None):
         asyncio.run(_make_template(server))
         yield Servers(
             server,
+            asyncio.run(read_array_types(server.dsn)),
             stack.enter_context(kafka.shared(kafka.ONE, directory)) if "kafka" in sources else None,
             stack.enter_context(rabbit.shared(directory)) if {"rabbit", "stream"} & sources else None,
             stack.enter_context(_impatient_rabbit(directory)) if impatient else None,
@@ -135,6 +138,7 @@ class Site:
     foreign: str = ""  # the default broker, for other clients
     target: str = ""  # of a move
     mysql: "mysql.MySql | None" = None
+    array_types: dict = field(default_factory=dict)
 
     def urls_of(self, role, case, config):
         urls = self.urls | self.neighbour if role == OTHER else dict(self.urls)
@@ -174,7 +178,8 @@ class Proxies:
 @asynccontextmanager
 async def site_of(case, servers, admin, ledger):
     """Yield a new site, and its proxies."""
-    site, proxies = Site(f"c{secrets.token_hex(5)}", ledger), Proxies()
+    site, proxies = Site(f"c{secrets.token_hex(5)}", ledger, array_types=servers.array_types), Proxies()
+    know_array_types(case, site.array_types)
     async with AsyncExitStack() as stack:
         await _add_databases(case, servers, admin, site, proxies, stack)
         if not case.on_postgres and case.source != "memory":

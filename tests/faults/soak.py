@@ -1,10 +1,10 @@
 """``make soak``: every fault suite at its full size, in rounds, resumable; writes ``docs/reliability/results.json``.
 
-    python -m tests.faults.soak [--seed N] [--only SUITE...] [--restart]
+    python -m tests.faults.soak [--seed N] [--only SUITE...] [--restart | --mended]
 
 Each round is written down at once, with the versions of its servers. One that passed is not run again for the same
 commit. One that fails ends its suite, and its directory is kept. The other suites still run, and the exit code is 1.
-Several soaks may run at once.
+Several soaks may run at once. The one long round of the combinations resumes case by case.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import argparse
 import asyncio
 import logging
 import os
+import shutil
 import sqlite3
 import subprocess
 import sys
@@ -75,7 +76,8 @@ Server = TypeVar("Server")
 @dataclass(frozen=True, slots=True)
 class Suite(Generic[Server]):
     """`rounds` rounds; each is given a server of its own in a directory (`server`), a directory for what is written
-    down, and a seed, and answers its counts. Raises when the oracle objects."""
+    down, and a seed, and answers its counts. Raises when the oracle objects. `resumes`: a round goes on with what it
+    finds in its directory."""
 
     name: str
     what: str
@@ -83,6 +85,7 @@ class Suite(Generic[Server]):
     run: Callable[[Server, Path, int], Counts]
     server: Callable[[Path], AbstractContextManager[Server]]
     uses_sqlite: bool = False
+    resumes: bool = False
 
 
 def _postgres(directory: Path) -> AbstractContextManager[OwnPostgres]:
@@ -384,10 +387,11 @@ SUITES: tuple[Suite[Any], ...] = (
     Suite(
         "combinations",
         "2,000 random services that combine brokers, transactions, inbox, outbox, limits, neighbours and faults",
-        8,
+        1,
         soak_round,
         combination_servers,
         uses_sqlite=True,
+        resumes=True,
     ),
     Suite(
         "postgres-lease-kills", "worker processes killed with SIGKILL while 20,000 messages flow", 10, _kills, _postgres
@@ -604,7 +608,21 @@ def _commit() -> str:
     return git("log", "-1", "--format=%H", "--", ".", ":!docs/reliability") + ("+changes" if changed else "")
 
 
-def run_suite(suite: Suite[Any], results: Results, commit: str, seed: int, restart: bool) -> bool:
+def _resumed_directory(name: str, run: Run, restart: bool, mended: bool) -> Path:
+    """Return the directory of a round that resumes, and note in `run` the earlier commits whose work it holds."""
+    directory = Path(tempfile.gettempdir(), f"streamfw-soak-{name}-seed-{run.seed}")
+    record = directory / "commits"
+    commits = record.read_text().split() if record.exists() else []
+    if restart or (commits[-1:] != [run.commit] and not mended):
+        shutil.rmtree(directory, ignore_errors=True)
+        commits = []
+    run.earlier_commits = [commit for commit in commits if commit != run.commit]
+    directory.mkdir(exist_ok=True)
+    record.write_text(" ".join([*run.earlier_commits, run.commit]))
+    return directory
+
+
+def run_suite(suite: Suite[Any], results: Results, commit: str, seed: int, restart: bool, mended: bool) -> bool:
     """Run the rounds that have not passed yet, up to the first that fails. Return whether all have passed."""
     run = Run(suite.what, commit, seed, suite.rounds)
     if not restart:
@@ -613,7 +631,10 @@ def run_suite(suite: Suite[Any], results: Results, commit: str, seed: int, resta
         run.servers.add(f"SQLite {sqlite3.sqlite_version}")
     for number in range(len(run.rounds), suite.rounds):
         began, title = time.monotonic(), f"{suite.name} {number + 1}/{suite.rounds}"
-        directory = Path(tempfile.mkdtemp(prefix=f"streamfw-soak-{suite.name}-{number}-"))
+        if suite.resumes:
+            directory = _resumed_directory(f"{suite.name}-{number}", run, restart, mended)
+        else:
+            directory = Path(tempfile.mkdtemp(prefix=f"streamfw-soak-{suite.name}-{number}-"))
         with noting_versions() as versions:
             try:
                 with suite.server(postgres.run_directory(f"soak-{suite.name}-{os.getpid()}")) as server:
@@ -640,10 +661,11 @@ def main(words: Sequence[str] | None = None) -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--only", choices=suites, nargs="+", action="extend", help="these suites, in this order")
     parser.add_argument("--restart", action="store_true", help="forget the rounds that passed")
+    parser.add_argument("--mended", action="store_true", help="keep the combinations that passed at earlier commits")
     arguments = parser.parse_args(words)
     results, commit, failed = Results(RESULTS), _commit(), []
     for name in dict.fromkeys(arguments.only or suites):
-        if not run_suite(suites[name], results, commit, arguments.seed, arguments.restart):
+        if not run_suite(suites[name], results, commit, arguments.seed, arguments.restart, arguments.mended):
             failed.append(name)
     if failed:
         print(f"failed: {', '.join(failed)}", file=sys.stderr)

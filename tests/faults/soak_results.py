@@ -57,6 +57,7 @@ class Run:
     rounds: list[Counts] = field(default_factory=list)
     servers: set[str] = field(default_factory=set)
     failures: list[dict[str, Any]] = field(default_factory=list)
+    earlier_commits: list[str] = field(default_factory=list)  # at which a part of the run has passed
 
     def resume(self, record: dict[str, Any]) -> None:
         """Continue a record of the same commit and seed. Its failures stay: passing at the second try mends nothing."""
@@ -72,6 +73,7 @@ class Run:
         return {
             "what": self.what,
             "commit": self.commit,
+            "earlier_commits": self.earlier_commits,
             "seed": self.seed,
             "complete": len(self.rounds) == self.planned,
             "date": datetime.now(UTC).date().isoformat(),
