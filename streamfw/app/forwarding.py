@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from streamfw.build.built import Built
 from streamfw.errors import PublishError
@@ -19,16 +19,15 @@ async def forwarded(
     *,
     broker: str,
     ordered: bool,
-    of_others: Collection[int] = (),
+    is_own: Callable[[int], bool] = lambda place: True,
 ) -> list[PublishError | None]:
-    """See `App.forward`. `of_others`: the places of other apps' messages, which never go into its tables."""
+    """See `App.forward`. `is_own` tells by place whether a message is this app's. No other goes into its tables."""
     path, tables = path_of(broker), build().tables
     if not tables.moved or not messages:
         return await path.forward(messages, ordered)
     # A process that does not know a table, or where it is, has stored its rows for the default broker.
     homes = [tables.broker_of(broker, one.name) for one in messages]
-    for place in of_others:
-        homes[place] = broker
+    homes = [home if home == broker or is_own(place) else broker for place, home in enumerate(homes)]
     answers: dict[str, Iterator[PublishError | None]] = {}
     for home in dict.fromkeys(homes):
         some = [one for one, own in zip(messages, homes, strict=True) if own == home]

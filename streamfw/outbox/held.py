@@ -30,7 +30,7 @@ from streamfw.message import Message
 from streamfw.outcome import DeadLetter
 
 from . import refusals
-from .outbox import Outbox, origin_of
+from .outbox import Outbox
 from .relay_registry import HeldRows
 from .sharing import LEFT, Sharing
 
@@ -244,7 +244,7 @@ class Held:
         since = self._refused[row.id].since if row.id in self._refused else now
         has_grace = is_left(error) and now < since + GRACE
         holds_key, grace_ends = has_grace or not is_of_name(error), since + GRACE if has_grace else math.inf
-        concerns_us = self._sharing.concerns_us(origin_of(message))
+        concerns_us = not self._sharing.is_reported_by_another(message)
         refusal = _Refusal(since, str(error), holds_key, grace_ends, concerns_us, lacks_right(error))
         self._refused[row.id] = refusal
         if refusal.lacks_right and has_grace:

@@ -1,11 +1,13 @@
-"""Decides which app sends a stored message, when several share a store.
+"""Decides which relay sends a stored message, when several apps share a store.
 
-A message at the wrong broker cannot be taken back, and one that waits can be sent later. So in doubt it waits.
+A message belongs to the relays of its broker (`owners_of`). If relays read in several groups, each group has a copy of
+it, and one copy counts (`left_from`). A message at the wrong broker cannot be taken back, so in doubt it waits.
 """
 
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Iterator, Sequence
 from typing import Final
 from urllib.parse import quote
@@ -19,7 +21,7 @@ from streamfw.errors import ConfigError
 
 from .relay_registry import KnownRelay
 
-__all__ = ["UNNAMED", "Origin", "alias_mistakes", "digest", "owners_of", "serves", "spelt", "target_of"]
+__all__ = ["UNNAMED", "Origin", "alias_mistakes", "digest", "left_from", "owners_of", "serves", "spelt", "target_of"]
 
 UNNAMED: Final = "default"
 
@@ -84,14 +86,35 @@ def serves(relay: KnownRelay, origin: Origin) -> bool:
 def owners_of(origin: Origin, relays: Sequence[KnownRelay]) -> list[KnownRelay]:
     """Return the relays that may send the messages of `origin`."""
     relays = [one for one in relays if one.target]
-    if serving := [one for one in relays if serves(one, origin)]:
-        return serving
+    return [one for one in relays if serves(one, origin)] or _guessed(origin, relays)
+
+
+def _guessed(origin: Origin, relays: Sequence[KnownRelay]) -> list[KnownRelay]:
+    """Return the relays for an app without a relay of its own, and without the alias that it should have. Programs of
+    earlier releases rely on this guess."""
     found = [one for one in relays if one.app == origin.app]
     if not origin.target:
-        found = found or relays
+        found = found or list(relays)
         found = [one for one in found if one.group == origin.group] or found
     elif origin.relays or origin.app == UNNAMED:
         return []
     running = {one.app for one in found if one.alive}
     found = [one for one in found if one.alive or one.app not in running]  # not the former brokers of an app
     return [one for one in found if all(serves(one, Origin(other.app, other.target)) for other in found)]
+
+
+def left_from(reader: KnownRelay, origin: Origin, owners: Sequence[KnownRelay]) -> float:
+    """Return the time from which the group of `reader` leaves the messages of `origin` to another group's copy.
+
+    The copy that counts is that of the owners in the group that the message names, or else that of any owner. An app
+    that only stores into the table may name any group by default, so there the group needs a running relay.
+    """
+    owners = [one for one in owners if one.emit == reader.emit]
+    named = [one for one in owners if one.group == origin.group and (one.alive or one.emit or origin.relays)]
+    senders = named or owners
+    # Another group of the same app is that of another deployment, which may end with copies left.
+    if any(one.group == reader.group or (one.app == reader.app and reader in owners) for one in senders):
+        return math.inf
+    if reader.emit:  # a message is only written while the slot of its group exists
+        return math.inf if origin.group == reader.group else 0.0
+    return min((one.since for one in senders if one.since is not None), default=math.inf)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -33,7 +33,7 @@ from .outbox import LATE, Forward, Outbox, aged, origin_of, queue_of, restored
 from .ownership import Origin, spelt
 from .refusals import Refusals
 from .relay_registry import KnownRelay, RelayStore
-from .sharing import GROUP, HERE, Sharing, queue_to
+from .sharing import GROUP, HERE, Sharing, is_double, queue_to
 from .store import OutboxSources
 
 __all__ = ["Relay"]
@@ -41,6 +41,7 @@ __all__ = ["Relay"]
 logger = logging.getLogger("streamfw")
 LOOK_EVERY = 3.0  # seconds between two looks for rows without a relay
 Outcomes = list[Outcome | None]
+Fate = Outcome | str | None  # of a row: its outcome, or the queue that it moves to
 
 
 class Relay(Component):
@@ -65,16 +66,18 @@ class Relay(Component):
         """Return the subscriber of the common queue, and that of the target's own queue."""
         outbox, store = self._outbox, OutboxSources.of(self._store)
         common = store.emitted_source(self._queue) if outbox.emit else store.ordered_source(self._queue)
-        found = [self._subscriber(self._sort, common, outbox.group)]
+        found = [self._subscriber(common, outbox.group, sorts=True)]
         if self._origin is not None and self._origin.target:
-            found.append(self._subscriber(self._take, store.ordered_source(queue_to(self._queue, self._origin)), GROUP))
+            own = store.ordered_source(queue_to(self._queue, self._origin))
+            found.append(self._subscriber(own, GROUP, sorts=False))
         return found
 
-    def _subscriber(
-        self, handle: Callable[[Sequence[Message]], Awaitable[Outcomes]], source: object, group: str
-    ) -> Declaration:
+    def _subscriber(self, source: object, group: str, sorts: bool) -> Declaration:
         async def relay(rows: list[Message]) -> list[Outcome | None]:
-            return await _outcomes(rows, _share_headers(rows), handle)
+            if not (damaged := _share_headers(rows)):
+                return await self._relay(rows, sorts)
+            outcomes = iter(await self._relay([row for place, row in enumerate(rows) if place not in damaged], sorts))
+            return [damaged.get(place) or next(outcomes) for place in range(len(rows))]
 
         relay.__name__ = relay.__qualname__ = self.name
         return Declaration(
@@ -157,98 +160,63 @@ class Relay(Component):
 
     # -- relaying
 
-    async def _sort(self, rows: Sequence[Message]) -> Outcomes:
+    async def _relay(self, rows: Sequence[Message], sorts: bool) -> Outcomes:
+        """Send rows, or move them to other queues. `sorts`: they come from the common queue."""
         if (sharing := self._sharing) is None:
-            return await self._deliver(rows, ())
-        outcomes: Outcomes = [None] * len(rows)
-        ways: list[str | None] = [self._queue] * len(rows)
+            return [None if isinstance(fate, str) else fate for fate in await self._deliver(rows, ())]
+        fates: list[Fate] = [HERE] * len(rows)
         try:
             look = await sharing.look()
-            ways = await sharing.sort(rows, look)
-            own = [place for place, way in enumerate(ways) if way == HERE]
-            for place, outcome in zip(own, await self._deliver([rows[place] for place in own], look.held), strict=True):
-                if isinstance(outcome, Retry) and (self._outbox.emit or not sharing.alone):
-                    ways[place] = sharing.queue  # here it would hold the log, or the same key of another app
-                else:
-                    outcomes[place] = outcome
-            if leaving := [(row, way) for row, way in zip(rows, ways, strict=True) if way]:
+            if sorts:
+                fates = [*await sharing.sort(rows, look)]
+            else:
+                fates = [None if is_double(row, look.relays) else HERE for row in rows]
+            own = [place for place, fate in enumerate(fates) if fate == HERE]
+            # In the common queue, a retry would hold the log, or the same key of another app.
+            parks = sorts and (self._outbox.emit or not look.alone)
+            for place, fate in zip(own, await self._deliver([rows[place] for place in own], look.held), strict=True):
+                fates[place] = sharing.queue if parks and isinstance(fate, Retry) else fate
+            if leaving := [(row, fate) for row, fate in zip(rows, fates, strict=True) if isinstance(fate, str)]:
                 await sharing.hand_over(leaving)
         except BrokerError as error:
-            self._store_failed(error)
-            return [Retry() if way else outcome for way, outcome in zip(ways, outcomes, strict=True)]
-        if not any(outcomes):
+            self._sorting.failed(error)
+            self._retried_by = time.monotonic() + 2 * self._outbox.backoff.max + LOOK_EVERY
+            return [Retry() if isinstance(fate, str) else fate for fate in fates]
+        if sorts:
             self._sorting.worked()
-        return outcomes
-
-    async def _take(self, rows: Sequence[Message]) -> Outcomes:
-        assert self._sharing is not None
-        try:
-            look = await self._sharing.look()
-        except BrokerError as error:
-            self._store_failed(error)
-            return [Retry() for _ in rows]
-        doubles = dict.fromkeys(self._sharing.doubles(rows, look.relays))
-        return await _outcomes(rows, doubles, partial(self._deliver, held=look.held))
-
-    def _store_failed(self, error: BrokerError) -> None:
-        self._sorting.failed(error)
-        self._retried_by = time.monotonic() + 2 * self._outbox.backoff.max + LOOK_EVERY
-
-    async def _deliver(self, rows: Sequence[Message], held: Sequence[str]) -> Outcomes:
-        """Send rows, or move them to held queues. `held`: those that have rows. After any other failure, a row is
-        tried again in its place, and holds back its key."""
-        ended: dict[int, Outcome | None] = {}
-        places: Sequence[int] = range(len(rows))
-        try:
-            while places:
-                places, held = await self._deliver_some(rows, places, held, ended)
-        except BrokerError as error:
-            self._store_failed(error)
-        return [ended[place] if place in ended else Retry() for place in range(len(rows))]
-
-    async def _deliver_some(
-        self, rows: Sequence[Message], places: Sequence[int], held: Sequence[str], ended: dict[int, Outcome | None]
-    ) -> tuple[list[int], Sequence[str]]:
-        """Add outcomes to `ended`. Return the places that only a refused row has stopped, and the held queues."""
-        sharing = None if self._held is None else self._sharing
-        ways: dict[int, str] = {}
-        if sharing is not None and held:
-            behind = await sharing.behind_held([rows[place] for place in places], held)
-            ways = {places[index]: way for index, way in behind.items()}
-        free = [place for place in places if place not in ways]
-        sent = [rows[place] for place in free]
-        answers = dict(zip(free, await self._send(sent), strict=True))
-        if not ways and not any(answers.values()):
-            self._refusals.note(sent, [None] * len(sent), self._outbox.backoff.max)
-            ended |= dict.fromkeys(free)
-            return [], held
-        again: list[int] = []
-        leaving: dict[int, str] = {}
-        staying: dict[int, PublishError] = {}
-        goes_on: dict[str | None, bool] = {}  # for each key with a failure
-        for place in places:
-            answer, key = answers.get(place), rows[place].key
-            if answer is None and place not in ways:
-                ended[place] = None
-            elif isinstance(answer, DeadLetter):
-                ended[place] = answer
-                goes_on.setdefault(key, True)
-            elif key is not None and key in goes_on:  # it was not sent
-                if goes_on[key]:
-                    again.append(place)
-            elif answer is None:
-                leaving[place] = ways[place]
-            elif sharing is not None and is_of_name(answer):
-                leaving[place], goes_on[key] = sharing.held_queue(rows[place], is_left(answer)), True
-            else:
-                staying[place], goes_on[key] = answer, False
-        tried = [place for place in free if place in ended or place in leaving or place in staying]
-        self._refusals.note([rows[one] for one in tried], list(map(staying.get, tried)), self._outbox.backoff.max)
-        if leaving and sharing is not None and self._held is not None:
-            await sharing.hand_over([(rows[place], way) for place, way in leaving.items()])
-            ended |= dict.fromkeys(leaving)
+        if self._held is not None and any(queue != sharing.target_queue(queue) for _, queue in leaving):
             self._held.wake()
-        return again, list({*held, *leaving.values()})
+        return [None if isinstance(fate, str) else fate for fate in fates]
+
+    async def _deliver(self, rows: Sequence[Message], held: Sequence[str]) -> Sequence[Fate]:
+        """Send the rows that follow none in the queues `held`. A row that is refused by name moves to such a queue.
+        After any other failure, a row is tried again in its place, and holds back its key."""
+        sharing = None if self._held is None else self._sharing
+        behind = await sharing.behind_held(rows, held) if sharing is not None and held else {}
+        free = [place for place in range(len(rows)) if place not in behind]
+        answers = dict(zip(free, await self._send([rows[place] for place in free]), strict=True))
+        fates: list[Fate] = [None] * len(rows)
+        if not behind and not any(answers.values()):
+            self._refusals.note(rows, [None] * len(rows), self._outbox.backoff.max)
+            return fates
+        pauses: dict[str | None, float | None] = {}  # for the rows behind a failure of their key, which were not sent
+        tried: dict[int, PublishError | None] = {}
+        for place, row in enumerate(rows):
+            answer = answers.get(place)
+            if place in answers and not isinstance(answer, PublishError):
+                fates[place], tried[place] = answer, None
+            elif row.key in pauses:
+                fates[place] = Retry(pauses[row.key])
+            elif not isinstance(answer, PublishError):
+                fates[place] = behind[place]
+            elif sharing is not None and is_of_name(answer):
+                fates[place], tried[place] = sharing.held_queue(row, is_left(answer)), None
+            else:
+                fates[place], tried[place] = Retry(), answer
+            if answer is not None and row.key is not None:
+                pauses.setdefault(row.key, None if tried.get(place) else 0.0)
+        self._refusals.note([rows[place] for place in tried], list(tried.values()), self._outbox.backoff.max)
+        return fates
 
     async def _send(self, rows: Sequence[Message]) -> list[Answer]:
         """Publish rows in order by key. Only a message that its broker can never take becomes a dead letter."""
@@ -267,40 +235,18 @@ class Relay(Component):
         if not messages:
             return answers
         readable = [rows[place] for place in places]
-        errors = await self._delays.send(readable, messages, of_others=self._of_other_apps(readable))
+        errors = await self._delays.send(readable, messages, is_own=lambda place: self._is_own(readable[place]))
         for place, message, refusal in zip(places, messages, errors, strict=True):
             if refusal is None or (isinstance(refusal, Unroutable) and message.is_reply):  # the requester is gone
                 continue
             answers[place] = DeadLetter(f"{type(refusal).__name__}: {refusal}") if is_final(refusal) else refusal
         return answers
 
-    def _of_other_apps(self, rows: Sequence[Message]) -> set[int]:
-        """Return the places of the rows that a neighbour has stored. Most rows share their headers."""
-        others: set[int] = set()
-        if self._origin is None:
-            return others
-        headers: object = None
-        is_own = True
-        for place, row in enumerate(rows):
-            if row.raw_headers is not headers:
-                headers, origin = row.raw_headers, origin_of(row)
-                is_own = origin is None or origin.may_be(self._origin.app) or origin.app in self._outbox.aliases
-            if not is_own:
-                others.add(place)
-        return others
-
-
-async def _outcomes(
-    rows: Sequence[Message],
-    known: Mapping[int, Outcome | None],
-    handle: Callable[[Sequence[Message]], Awaitable[Outcomes]],
-) -> Outcomes:
-    """Return an outcome per row: the `known` ones by place, and those that `handle` gives the other rows."""
-    if not known:
-        return await handle(rows)
-    rest = [row for place, row in enumerate(rows) if place not in known]
-    outcomes = iter(await handle(rest) if rest else ())
-    return [known[place] if place in known else next(outcomes) for place in range(len(rows))]
+    def _is_own(self, row: Message) -> bool:
+        """Return whether this app has stored a row, and not a neighbour."""
+        if self._origin is None or (origin := origin_of(row)) is None:
+            return True
+        return origin.may_be(self._origin.app) or origin.app in self._outbox.aliases
 
 
 def _share_headers(rows: Sequence[Message]) -> dict[int, DeadLetter]:

@@ -10,8 +10,7 @@ Theory of operation
     queue each. If several of those have rows, a row goes to the one that has its key.
 
     Rows without a known relay wait in the queue of the address that they name. A relay adopts such a queue when it
-    turns out to be its own. It may have run all the time, as a release that does not announce itself, and have sent its
-    own group's copies. So these rows note which group has sorted them, and when they were stored.
+    turns out to be its own. No group could leave these rows to another, so they note their group and are judged later.
 
     Rows that the broker refuses wait in queues whose names begin with that of their target's queue; see `held`.
 """
@@ -20,7 +19,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from contextlib import suppress
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -36,10 +34,10 @@ from streamfw.store.few_connections import own_transaction
 from streamfw.util.clock import wall_time
 
 from .outbox import SORTED, aged, name_of, origin_of
-from .ownership import Origin, digest, owners_of, serves
+from .ownership import Origin, digest, left_from, owners_of, serves
 from .relay_registry import KnownRelay, RelayStore
 
-__all__ = ["GROUP", "HERE", "LEFT", "Look", "Sharing", "queue_to"]
+__all__ = ["GROUP", "HERE", "LEFT", "Look", "Sharing", "is_double", "queue_to"]
 
 GROUP: Final = "relay"  # of the queues of targets
 HERE: Final = ""
@@ -54,6 +52,11 @@ class Look(NamedTuple):
     filled: Sequence[str]
     held: Sequence[str]
 
+    @property
+    def alone(self) -> bool:
+        """Whether all relays have one target."""
+        return len({one.target for one in self.relays}) == 1
+
 
 def queue_to(common: str, one: Origin | KnownRelay) -> str:
     """Return the name of the queue of a target."""
@@ -63,15 +66,15 @@ def queue_to(common: str, one: Origin | KnownRelay) -> str:
 class Sharing:
     """One relay among the others. Methods raise `BrokerError`.
 
-    `alone`: no relay has another target. `strays`: the origins of rows that no running relay takes. `stranded`: the
-    report of those that may be meant for this one.
+    `strays`: the origins of rows that no running relay takes. `stranded`: the report of those that may be meant for
+    this one.
     """
 
     def __init__(self, store: Connection, common: str, me: KnownRelay) -> None:
         self._store, self.registry, self._common, self._me = store, RelayStore.of(store).relays(), common, me
         self._trouble = Trouble(logging.getLogger("streamfw"), f"finding a relay for all messages of {common!r}")
         self.queue = queue_to(common, me)
-        self.alone, self._adopted = True, False
+        self._adopted = False
         self._relays: Sequence[KnownRelay] = [me]
         self.strays: list[Origin] = []
         self.stranded: str | None = None
@@ -88,7 +91,6 @@ class Sharing:
 
     async def _look(self) -> Look:
         others, filled = await self.registry.look(self._common)
-        self.alone = all(one.target == self._me.target for one in others)
         self._relays = relays = [self._me, *others]
         held = [queue for queue in filled if queue != self.target_queue(queue)]
         if held:
@@ -124,50 +126,29 @@ class Sharing:
     async def sort(self, rows: Sequence[Message], look: Look | None = None) -> list[str | None]:
         """Return the way of each row: `HERE`, a queue, or None if its relay has a copy in another group."""
         relays, filled, _ = look or await self.look()
-        origins: dict[Origin | None, list[int]] = {}
+        origins: dict[Origin, list[int]] = {}
+        own = Origin(self._me.app, self._me.target, self._me.group)  # for the rows of early releases, which name none
         headers, places = None, list[int]()
         for place, row in enumerate(rows):
             if row.headers is not headers:
-                headers, places = row.headers, origins.setdefault(origin_of(row), [])
+                headers, places = row.headers, origins.setdefault(origin_of(row) or own, [])
             places.append(place)
         ways: list[str | None] = [None] * len(rows)
         for origin, places in origins.items():
-            queues, otherwise, copied = self._way(origin, relays)
-            places = [place for place in places if copied is None or rows[place].timestamp < copied]
-            used = [queue for queue in queues if queue in filled] or [otherwise]
+            owners = owners_of(origin, relays)
+            left = left_from(self._me, origin, owners)
+            places = [place for place in places if rows[place].timestamp < left]
+            first = queue_to(self._common, owners[0] if owners else origin)
+            # Rows in the other queues will be adopted behind those in the first one, so new rows go behind them.
+            others = {queue_to(self._common, origin), *(queue_to(self._common, one) for one in owners)} - {first}
+            queues = [*sorted(others), first]
+            used = [queue for queue in queues if queue in filled] or [HERE if self._me in owners else first]
             waiting: dict[str | None, str] = {}
             if len(used) > 1 and (keys := {key for place in places if (key := rows[place].key) is not None}):
                 waiting.update(await self.registry.find(queues, list(keys)))
             for place in places:
                 ways[place] = waiting.get(rows[place].key, used[0])
         return ways
-
-    def _way(self, origin: Origin | None, relays: Sequence[KnownRelay]) -> tuple[list[str], str, float | None]:
-        """Return the queues that may have earlier rows of an origin, the way of its rows if they have none, and the
-        time from which another group has a copy."""
-        me = self._me
-        origin = origin or Origin(me.app, me.target, me.group)
-        owners = owners_of(origin, relays)
-        mine = me in owners
-        alike = [one for one in owners if one.emit == me.emit]
-        home = [one for one in alike if (one.app, one.group) == (origin.app, origin.group)]
-        if me.emit and not home:  # an app that only stores names the group whose slot has its messages
-            home = [one for one in alike if one.group == origin.group]
-        home = [one for one in home if origin.relays or one.alive]
-        # Owners in other groups leave their copies to the origin's own relay, so those copies do not count.
-        others = [one for one in home or alike if one.group != me.group]
-        if mine:
-            others = [one for one in others if one in home and one.app != me.app]
-        elif not home and any(one.group == me.group for one in alike):
-            others = []  # the copy of this group is meant for that owner
-        if me.emit:  # a message is only written while the slot of its group exists
-            copied = 0.0 if origin.group != me.group and (others or not mine) else None
-        else:
-            copied = min((one.since for one in others if one.since is not None), default=None)
-        first = queue_to(self._common, owners[0] if owners else origin)
-        # Rows in the other queues will be adopted behind those in the first one, so new rows go behind them.
-        queues = [queue_to(self._common, origin), *(queue_to(self._common, one) for one in owners)]
-        return sorted(set(queues), key=lambda queue: (queue == first, queue)), HERE if mine else first, copied
 
     async def hand_over(self, rows: Sequence[tuple[Message, str]]) -> None:
         """Append rows to queues, all or none."""
@@ -194,29 +175,12 @@ class Sharing:
             return row.headers
         return row.headers.merged({SORTED: msgspec.json.encode((self._me.group, row.timestamp))})
 
-    def doubles(self, rows: Sequence[Message], relays: Sequence[KnownRelay]) -> set[int]:
-        """Return the places of those handed-over rows that this relay's group has had itself. A copy from a group with
-        a relay for it is never one, so that two groups cannot leave a row to each other."""
-        noted = [(place, note) for place, row in enumerate(rows) if (note := row.headers.raw(SORTED))]
-        since = [one.since for one in relays if one.group == self._me.group and one.since is not None]
-        found = set()
-        for place, note in noted if since and not self._me.emit else ():
-            with suppress(msgspec.DecodeError):
-                group, stored = msgspec.json.decode(note, type=tuple[str, float])
-                origin = origin_of(rows[place])
-                groups = set() if origin is None else {one.group for one in owners_of(origin, relays)}
-                if stored >= min(since) and self._me.group in groups and group not in groups:
-                    found.add(place)
-        return found
-
-    def concerns_us(self, origin: Origin | None) -> bool:
-        """Return whether rows that stay count for this app's health. Not if another app is in charge of them."""
-        if origin is None or origin.may_be(self._me.app):
-            return True
-        if origin.relays and origin.target:
+    def is_reported_by_another(self, row: Message) -> bool:
+        """Return whether the app of a held row runs beside this one. Otherwise it may be this one by a former name."""
+        origin = origin_of(row)
+        if origin is None or origin.app == self._me.app:
             return False
-        owners = owners_of(origin, self._relays)
-        return not owners or self._me in owners
+        return any(one.alive and one.app == origin.app for one in owners_of(origin, self._relays))
 
     async def adopt(self) -> Look:
         """Take over the queues that are meant for this relay and have no running one, and report the others."""
@@ -233,8 +197,9 @@ class Sharing:
                 await self.registry.move(queue, self.queue)
             elif not any(one.alive for one in owners) and origin not in strays:
                 strays.append(origin)
+                has_relay = bool(owners) or (origin.relays and bool(origin.target))
                 # Without a relay of our own, an address that never had one is the next broker of a move.
-                if self.concerns_us(origin) and (self._me.alive or owners):
+                if (origin.may_be(self._me.app) or not has_relay) and (self._me.alive or owners):
                     stranded = origin.advice("Outbox")
         self.strays, self.stranded, self._adopted = strays, stranded, True
         if strays:
@@ -251,6 +216,17 @@ class Sharing:
             for row in await Administration.of(self._store).peek(Subscription(queue, group), 1):
                 return origin_of(row)
         return None
+
+
+def is_double(row: Message, relays: Sequence[KnownRelay]) -> bool:
+    """Return whether a handed-over row would have been left to another group, had its relay been known then."""
+    if not (note := row.headers.raw(SORTED)) or (origin := origin_of(row)) is None:
+        return False
+    try:
+        group, stored = msgspec.json.decode(note, type=tuple[str, float])
+    except msgspec.DecodeError:
+        return False
+    return stored >= left_from(KnownRelay("", "", group=group), origin, owners_of(origin, relays))
 
 
 def _copy(row: Message, queue: str, headers: Headers) -> Outgoing:

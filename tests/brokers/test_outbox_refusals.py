@@ -200,6 +200,21 @@ async def test_held_rows_are_reported_after_a_move_and_follow_an_alias(site):
     assert by_key(got) == by_key(sent)
 
 
+async def test_held_rows_fail_the_health_of_their_app_or_else_of_all(sqlite_site):
+    """A stopped neighbour cannot be told from a former name."""
+    shop, renamed = (
+        sqlite_site.app(Login([], placed=lambda: Unroutable("nobody reads it")), name=name) for name in ("shop", "new")
+    )
+    async with AsyncExitStack() as stack:
+        async with shop.running():
+            await publish(shop, ["placed"])
+            await eventually(lambda: "6 messages wait" in problem(shop))
+            await stack.enter_async_context(renamed.running())
+            await eventually(lambda: renamed.snapshot().components[0].gauges["held"] == 6)
+            assert renamed.health().ok
+        await eventually(lambda: "nobody reads it" in problem(renamed))
+
+
 async def test_a_held_row_that_can_never_be_sent_becomes_a_dead_letter(site):
     login = Login(got := [], placed=lambda: Unroutable("nobody reads it"))
     async with site.app(login).running() as app:

@@ -4,6 +4,8 @@ import asyncio
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
+import pytest
+
 from streamfw import App, Backoff, Message, Outgoing, subscriber
 from streamfw.errors import BrokerUnavailable
 from streamfw.memory import MemoryBroker
@@ -39,6 +41,21 @@ async def test_a_row_is_not_left_to_a_retired_relay():
     assert await way(C, [C, old], Origin("a", A.target, "old", False)) == HERE
 
 
+@pytest.mark.parametrize("alive", [False, True])
+@pytest.mark.parametrize("origin", [Origin("a", A.target, "a"), Origin("web", A.target, "a", False)])
+async def test_an_emitted_row_is_left_to_the_slot_that_it_names(origin, alive):
+    own = KnownRelay("a", A.target, group="a", emit=True, alive=alive)
+    neighbour = KnownRelay("c", A.target, group="c", emit=True)
+    assert await way(neighbour, [neighbour, own], origin) is None
+    assert await way(own, [neighbour, own], origin) == HERE
+
+
+@pytest.mark.parametrize("emit", [False, True])
+async def test_a_row_is_not_left_to_the_former_group_of_its_app(emit):
+    old, new = (KnownRelay("a", A.target, group=group, emit=emit, since=1.0) for group in ("old", "new"))
+    assert await way(new, [new, old], Origin("a", A.target, "old")) == HERE
+
+
 async def test_middleware_behind_a_tracker_sees_its_messages():
     got = []
 
@@ -63,7 +80,7 @@ async def test_health_recovers_if_a_failed_batch_never_comes_back(monkeypatch):
     monkeypatch.setattr("streamfw.outbox.relay.LOOK_EVERY", 0.01)
     relay = Relay(Outbox("db", backoff=Backoff(first=0.01, max=0.01)), MemoryBroker(), "default", None, AsyncMock())
     relay._sharing = AsyncMock(stranded=None, **{"sort.side_effect": BrokerUnavailable("away")})
-    await relay._sort([None])
+    await relay._relay([None], sorts=True)
     assert "away" in relay.health().detail
     running = asyncio.create_task(relay.run())
     await eventually(lambda: relay.health().ok)
