@@ -649,11 +649,21 @@ def _faults(totals: list[dict[str, Any]]) -> str:
     return "<br>".join(f"{count:,} {kind}" for kind, count in counts.items() if count) or "none"
 
 
+def _resumptions(run: dict[str, Any]) -> str:
+    """Return the words for a run that went on after its failed cases were mended."""
+    words = ""
+    if earlier := run.get("earlier_commits"):
+        words += f", in parts on {len(earlier) + 1} commits"
+    if again := run["total"].get("run_again"):
+        words += f"; cases that failed and were run again: {again}"
+    return words
+
+
 def _outcome(run: dict[str, Any]) -> str:
     passed, failures = len(run["rounds"]), run.get("failures", [])
     rounds = f"{passed} round{'' if passed == 1 else 's'}"
     if not failures:
-        return f"passed {rounds}" if run["complete"] else f"interrupted after {rounds}"
+        return f"passed {rounds}{_resumptions(run)}" if run["complete"] else f"interrupted after {rounds}"
     last = failures[-1]
     error = last["error"].replace("`", "'").replace("|", "/")
     repeated = f". Repeated, it passed {rounds}" if passed >= last["round"] else ""

@@ -70,7 +70,7 @@ class Entry(msgspec.Struct, omit_defaults=True, repr_omit_defaults=True):
 
 class Ledger:
     def __init__(self, path):
-        self._file = open(path, "a+b", buffering=0)  # noqa: SIM115
+        self._file = open(path, "a+b", buffering=0)  # noqa: SIM115, `close` closes it
         self._lock = threading.RLock()
         self._kinds = defaultdict(list)
         self._read = 0

@@ -359,7 +359,7 @@ class Service:
         async def obey():
             for count in itertools.count():
                 for order, answer in (("pause", "paused"), ("resume", "resumed")):
-                    while len([one for one in self.ledger.of(order) if one.replica == self.replica]) <= count:  # noqa: ASYNC110
+                    while len([one for one in self.ledger.of(order) if one.replica == self.replica]) <= count:  # noqa: ASYNC110, a file
                         await asyncio.sleep(0.1)
                     await getattr(self.app, order)(self.handler)
                     self._note(answer)

@@ -55,6 +55,30 @@ def test_a_failed_run_replaces_a_passed_one_and_the_later_suites_run(tmp_path, m
     assert "**failed**" not in page("--seed", "2", "--restart")[1]
 
 
+def test_a_round_goes_on_at_another_commit_only_if_asked_and_the_page_says_so(tmp_path, monkeypatch):
+    found = []
+
+    def resuming(server, directory, seed):
+        found.append((directory / "passed").exists())
+        (directory / "passed").touch()
+        return COUNTS | {"run_again": int(found[-1])}
+
+    def page(commit, *words):
+        monkeypatch.setattr(soak, "_commit", lambda: commit)
+        assert soak.main(words) == 0
+        return render(json.loads(soak.RESULTS.read_text()))
+
+    render = runpy.run_path(str(soak.ROOT / "scripts" / "render_docs.py"))["reliability"]
+    monkeypatch.setattr(soak, "SUITES", (soak.Suite("combinations", "", 1, resuming, nullcontext, resumes=True),))
+    monkeypatch.setattr(soak, "RESULTS", tmp_path / "results.json")
+    monkeypatch.setattr(soak.tempfile, "gettempdir", lambda: tmp_path)
+
+    assert "| passed 1 round |" in page("a")
+    assert "in parts on 2 commits; cases that failed and were run again: 1 |" in page("b", "--mended")
+    assert "| passed 1 round |" in page("c")
+    assert found == [False, True, False]
+
+
 def test_soaks_that_write_at_once_keep_each_others_records(tmp_path):
     path, names = tmp_path / "results.json", [f"suite-{number}" for number in range(40)]
     with ThreadPoolExecutor(8) as threads:
