@@ -211,8 +211,9 @@ class Scenario:
         self.publisher = Publisher(self.web, self.stack)
 
     def calls_at_work(self):
+        calls = self.ledger.of("begin", MAIN)  # before the ends, because a thread may begin a call between the two
         ends = excuses.ends_of_calls(self.ledger)
-        return [call for call in self.ledger.of("begin", MAIN) if ends[call.call] == math.inf]
+        return [call for call in calls if ends[call.call] == math.inf]
 
     def release(self):
         """Let the handlers of all items up to now end."""
