@@ -100,7 +100,8 @@ class History:
         if self._case.pace == "quick" or not self._held():
             held = set(await scenario.wave(keys, "hold"))
             await scenario.wave()
-            await scenario.until("a handler at work", lambda: self._held() or held & ledger.by_item("handled").keys())
+            if not (self._case.in_kafka and self._case.event == "failing"):  # the failing key holds its partition
+                await scenario.until("a held handler", lambda: self._held() or held & ledger.by_item("handled").keys())
         await scenario.wave(keys)
 
     def _release(self):
@@ -224,7 +225,8 @@ class History:
         self._config = config
         for app in self._apps(config):
             await app.create_groups()
-        await scenario.wave(["held"], "hold")
+        if not self._case.in_sqlite:  # there a held handler would stop all publishes
+            await scenario.wave(["held"], "hold")
         await scenario.wave()
         self._release()
         await scenario.start_web(OLD if config == BACK else config)  # the alias comes with step 4

@@ -113,6 +113,8 @@ def keys_keep_their_order(case, ledger):
         return
     for group in groups_of(case):
         runs = [(item, run) for run in ledger.of("handled", group) for item in run.items]
+        if (group, case.change) == (LATE, "group"):  # a new group may get the late copy without its original
+            runs = [(item, run) for item, run in runs if len(ledger.by_item("publishing").get(item, ())) < 2]
         lasting = [item for item, run in runs if not was_rolled_back(ledger, item, run)]
         effects = [item for run in ledger.of("effect", group) for item in run.items]
         for kind, items in (("handled", lasting), ("effect", effects)):
