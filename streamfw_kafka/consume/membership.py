@@ -23,7 +23,8 @@ Theory of operation
     partitions already.
 
     A member that cannot reach the server does not hear that it was removed. With an order, it stops its handlers
-    shortly before its session can end, and continues after the next accepted heartbeat.
+    shortly before its session can end, and continues after the next accepted heartbeat. No heartbeats are sent while
+    partitions are taken over. If that has taken as long as a session, no handler begins before the next one either.
 
     aiokafka only logs the exceptions of its listeners. So both listeners catch everything, and the next fetch raises
     it.
@@ -106,12 +107,16 @@ class Membership(Committer, ConsumerRebalanceListener):  # type: ignore[misc, un
 
     def _heard(self, sent: float) -> None:
         """Note that the session was alive at this monotonic time."""
-        if self._subscription.ordered_by is None or self._manual or self.closed:
+        if self._manual or self.closed:
             return
         self._stop_timing()
         left = sent + SURE * self._settings.session_timeout - time.monotonic()
-        self._session_end = asyncio.get_running_loop().call_later(left, self._doubt)
-        if self._in_doubt and self.gate and self.ours and left > 0:
+        if left <= 0:
+            self._doubt()
+            return
+        if self._subscription.ordered_by is not None:
+            self._session_end = asyncio.get_running_loop().call_later(left, self._doubt)
+        if self._in_doubt and self.gate and self.ours:
             self._in_doubt = False
             self._drop_lost()
 
@@ -245,7 +250,7 @@ class Membership(Committer, ConsumerRebalanceListener):  # type: ignore[misc, un
         self.joined_at = now
         self.rebalancing = False
         self.gate = True
-        self._heard(now)
+        self._heard(self.consumer.assignment_asked_at)
         self.opened.set()
         self.hurry()
 

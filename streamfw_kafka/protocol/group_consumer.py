@@ -22,7 +22,7 @@ from aiokafka.coordinator.assignors.range import RangePartitionAssignor
 from aiokafka.coordinator.assignors.roundrobin import RoundRobinPartitionAssignor
 from aiokafka.coordinator.assignors.sticky.sticky_assignor import StickyPartitionAssignor
 from aiokafka.errors import KafkaError, NotCoordinatorForGroupError
-from aiokafka.protocol.group import JoinGroupRequest, LeaveGroupRequest
+from aiokafka.protocol.group import JoinGroupRequest, LeaveGroupRequest, SyncGroupRequest
 from aiokafka.protocol.metadata import MetadataRequest
 from aiokafka.structs import OffsetAndMetadata
 
@@ -148,6 +148,8 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         self._wait: int = options.get("fetch_max_wait_ms", QUIET_WAIT)
         self._static = options.get("group_instance_id") is not None
         self.heartbeats = 0  # heartbeats that the group has accepted
+        self.assignment_asked_at = time.monotonic()
+        """When this member last asked for its partitions. The answer starts its session anew."""
         self.on_heartbeat: Callable[[float], None] = lambda sent: None
         """Called with the monotonic time at which an accepted heartbeat was sent."""
         self.make: Make = lambda tp, records: [*records]
@@ -160,6 +162,7 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         self._count_heartbeats()
         if self._group_id is not None:
             self._offer_other_assignors()
+            self._time_assignments()
 
     # -- the group
 
@@ -185,6 +188,17 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
 
         coordinator._send_req = send_with_all
         coordinator._lookup_assignor = {sticky.name: sticky, **others}.get
+
+    def _time_assignments(self) -> None:
+        coordinator = self._coordinator
+        send = coordinator._send_req
+
+        def send_timed(request: object) -> object:
+            if isinstance(request, SyncGroupRequest):
+                self.assignment_asked_at = time.monotonic()
+            return send(request)
+
+        coordinator._send_req = send_timed
 
     def _count_heartbeats(self) -> None:
         """Count accepted heartbeats. aiokafka keeps the time of the last one in a local variable."""

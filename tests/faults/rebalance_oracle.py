@@ -91,6 +91,7 @@ def judge(
     if gapless:
         findings.wrong("partitions had gaps", sorted(log.gaps.items()))
     _leave_out_standstills(log, fates)
+    _leave_out_late_owners(log)
     _judge_repeats(log, findings, _Causes(log, fates, session, fifo), fifo)
     _judge_commits(log, findings)
     _judge_batches(log, findings)
@@ -111,6 +112,17 @@ def _leave_out_standstills(log: Log, fates: Sequence[Fate]) -> None:
                 process == entry.process and entry.began < last and entry.ended > first
                 for process, first, last in still
             )
+
+
+def _leave_out_late_owners(log: Log) -> None:
+    """A member may learn of a partition after a later generation has got it. It must not handle anything there."""
+    working = {entry.owner for entries in log.handled.values() for entry in entries}
+    newest: dict[int, int] = {}
+    for owner in sorted(log.owners.values(), key=lambda owner: owner.at):
+        if owner.generation >= newest.get(owner.partition, 0):
+            newest[owner.partition] = owner.generation
+        elif owner.name not in working:
+            del log.owners[owner.name]
 
 
 class _Causes:

@@ -6,6 +6,7 @@ import pytest
 
 from streamfw import App, subscriber
 from streamfw_kafka import KafkaBroker
+from streamfw_kafka.protocol.group_consumer import GroupConsumer
 from tests.helpers import eventually
 from tests.kafka.kafka_apps import QUICK, app_of, fill, filled, numbers, source_of, topic
 
@@ -41,6 +42,38 @@ async def test_a_member_ends_its_handlers_before_its_session(own_kafka, replaced
         proxy.resume()
         await eventually(lambda: ("end", 2) in steps)
     assert steps[:8] == [(step, number) for number in (0, 0, 1, 2) for step in ("begin", "end")]
+
+
+async def test_a_member_whose_session_ends_while_it_takes_over_begins_nothing(kafka, monkeypatch):
+    name, handled, slow = await topic(kafka, 1), [], []
+    await fill(kafka, name, numbers(range(3)))
+    read = GroupConsumer.committed_offsets
+
+    async def read_slowly(consumer, *arguments, **options):
+        offsets = await read(consumer, *arguments, **options)
+        if not slow:
+            slow.append(consumer)
+            await eventually(lambda: len(handled) == 3 and source_of(second).group.commits)
+        return offsets
+
+    def new_app(**options):
+        @subscriber(name)
+        async def handle(number: int) -> None:
+            handled.append(number)
+
+        return app_of(kafka, handle, **options)
+
+    async def replace_the_slow_member():
+        await eventually(lambda: slow)
+        async with second.running():
+            await eventually(lambda: source_of(first).group.fenced)
+
+    monkeypatch.setattr(GroupConsumer, "committed_offsets", read_slowly)
+    monkeypatch.setattr("streamfw_kafka.consume.membership.TAKE_OVER", 600)
+    first, second = new_app(), new_app(session_timeout=60.0)
+    async with first.running():
+        await replace_the_slow_member()
+    assert handled == [0, 1, 2]
 
 
 async def test_a_transaction_whose_partition_has_moved_frees_its_worker(kafka):
