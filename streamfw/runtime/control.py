@@ -229,6 +229,7 @@ class Control(ABC):
             self.counters.dropped += count
 
     def claims_valid_for(self, seconds: float, check: Callable[[], None]) -> None:
+        self.handover.vouched(seconds)
         self.worker_pool.check_claims_after(self.plan.clock() + seconds, check)
 
     def _purge(self, drop: Callable[[Delivery], bool]) -> None:

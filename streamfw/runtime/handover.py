@@ -12,7 +12,8 @@ Theory of operation
     - A thread cannot be cancelled. Its worker waits for it, and its result counts.
     - A handler whose transaction is being committed has ended. A cancellation would lose its `after_commit` steps.
     - If the event loop was blocked, the loss is noticed too late anyway. The handler may be the cause. It would then
-      be cancelled at every delivery, and never end.
+      be cancelled at every delivery, and never end. A block does not count if it ends within the time for which the
+      source has vouched.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class Handover:
     def __init__(self, slots: set[Slot], ordered: bool, clock: Callable[[], float]) -> None:
         self._slots, self._ordered, self._clock = slots, ordered, clock
         self._tick_due = self._beat_due = math.inf
-        self._unblocked_at = -math.inf
+        self._unblocked_at = self._vouched_until = -math.inf
         self._spared: set[str] = set()  # ids of the messages whose loss was noticed after a block
         self._interrupted: set[str] = set()  # ids of the messages that the last orderly handover found running
         self.is_unwatched = ordered
@@ -57,6 +58,10 @@ class Handover:
         self._tick_due = self._look_for_block() + next_in
         if self.is_unwatched and self._is_busy:
             self.watch()
+
+    def vouched(self, seconds: float) -> None:
+        """Note that no block of the event loop can cause a loss within these seconds."""
+        self._vouched_until = self._look_for_block() + seconds
 
     def watch(self) -> None:
         """Look for blocks of the event loop more often, as long as handlers run."""
@@ -76,7 +81,8 @@ class Handover:
     def _look_for_block(self) -> float:
         """Note whether a timer is late, and return the time."""
         now = self._clock()
-        if now > min(self._tick_due, self._beat_due) + BLOCKED:
+        is_late = now > min(self._tick_due, self._beat_due) + BLOCKED
+        if is_late and now > self._vouched_until:
             self._unblocked_at = now
         return now
 

@@ -88,6 +88,7 @@ async def test_handlers_that_a_loss_does_not_cancel(why, tmp_path):
         await app.publish("jobs", "a1", key="a")
         await eventually(lambda: steps)
         if why == "blocked loop":
+            pump.handover.vouched(0)
             pump.handover.ticked(next_in=-2 * BLOCKED)  # so the next tick is late
         pump.cancel_ordered(lambda _: True)
         await asyncio.sleep(0)
@@ -120,17 +121,21 @@ async def test_a_second_handover_lets_the_repeated_handler_end():
     assert steps == ["begins", "begins", "ends"]
 
 
-@pytest.mark.parametrize("lost_in_the_block", [False, True])
-async def test_a_block_spares_only_the_handlers_that_were_lost_in_it(lost_in_the_block):
+@pytest.mark.parametrize(
+    ("lost_in_the_block", "vouched", "spared"), [(False, 0, False), (True, 0, True), (True, 3 * BLOCKED, False)]
+)
+async def test_a_block_spares_only_the_handlers_that_it_may_have_lost(lost_in_the_block, vouched, spared):
     now, message = [0.0], SimpleNamespace(lane="a", message_id="1")
     task = asyncio.create_task(asyncio.Event().wait())
     slot = Mock(messages=[message], busy=False, drained=False, committing=False, task=task)
     handover = Handover({slot}, True, lambda: now[0])
     handover.ticked(next_in=0)
+    handover.vouched(vouched)
     now[0] += 2 * BLOCKED
+    handover.vouched(600)  # the source's timer may be the first after the block
     handover.ticked(next_in=600)
     handover.cancel(lambda _: lost_in_the_block)
     now[0] += 2 * BLOCKED
     handover.cancel(lambda _: True)
-    assert bool(task.cancelling()) is not lost_in_the_block
+    assert bool(task.cancelling()) is not spared
     task.cancel()
