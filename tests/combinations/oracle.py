@@ -11,7 +11,7 @@ from .excuses import ends_late, ends_of_calls, is_resent, moments, outlasted, re
 from .ledger import BAD, LATE, MAIN, NEW, OTHER
 
 RUNNING, RATE, PER = 2, 6, 1.5  # Limit(RUNNING), Limit(RATE, per=PER)
-LOG_LINES, LINES_OF_A_REPLICA, JOBS_PER_PROCESS = 60, 15, 12
+LOG_LINES, LINES_OF_A_REPLICA, LINES_OF_AN_OUTAGE, JOBS_PER_PROCESS = 60, 15, 40, 12
 KEPT_TABLES = {
     r".*migration.*": "the versions of the schema",
     r"consumer": "groups stay until they are removed",
@@ -268,7 +268,11 @@ def nothing_piles_up(case, ledger):
     lines = [entry.text for entry in ledger.of("log")]
     failures = sum(len(entry.items) for entry in ledger.of("failed") + ledger.of("ill"))
     allowed = LOG_LINES + failures + LINES_OF_A_REPLICA * len(ledger.of("starting")[4:])
-    allowed += LOG_LINES * len(ledger.of("away"))
+    for away in ledger.of("away"):  # each activity of each replica says once that it fails, and once that it works
+        started, ended = (
+            [one for one in ledger.of(kind) if one.place < away.place] for kind in ("starting", "drained")
+        )
+        allowed += LINES_OF_AN_OUTAGE * (len(started) - len(ended))
     if (
         case.has("outage", "blip", "timeout") or case.pace == "slow"
     ) and lines:  # on a busy machine, its short leases end again and again
