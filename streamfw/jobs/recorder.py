@@ -243,6 +243,8 @@ class JobRecorder:
             if len(written) < len(ends):  # cancelled meanwhile, or done by a copy: roll back, and read again
                 return NotYet(0.0)
             await after_commit(partial(self._committed, attempts, set(written.values())))
+        elif message.unit is not None:
+            await after_commit(partial(_overrule_cancellations, attempts))
         elif self._eager and not batch:
             await self._store_at_once(attempts[0])
         return result
@@ -327,6 +329,13 @@ class JobRecorder:
         else:
             record.state = "cancelled" if isinstance(outcome, Cancelled) else "dropped"
         record.error = one_line(error[:1024])
+
+
+def _overrule_cancellations(attempts: Sequence[Attempt]) -> None:
+    """Let the ends of these jobs replace a cancellation. Their transaction, which is in another database than the
+    records, has committed."""
+    for one in attempts:
+        one.record.round += 1
 
 
 def _key(delivery: Delivery) -> str | None:

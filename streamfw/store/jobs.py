@@ -22,7 +22,8 @@ OPEN: Final = ("waiting", "running", "retrying")
 class Record(msgspec.Struct, gc=False):
     """One row. `key` and `tag` are printable ASCII of at most 255 characters.
 
-    - `round`: how often the job was requeued as a dead letter. `owner`: the group that wrote the record.
+    - `round`: rises when a job goes on after its end, as a requeued dead letter does.
+    - `owner`: the group that wrote the record.
     - `tag`: joins records, such as the members of a set.
     - `keep`: seconds from a write until the record may be removed. None: it is *held* until its set is closed.
     - `created`, `changed`, `age`: set by the store. Seconds since 1970, and since the last change.

@@ -11,6 +11,7 @@ from streamfw import App, Backoff, Batch, SharedCommit, subscriber
 from streamfw.integrations.sync import SyncApp
 from streamfw.jobs import Finished, Jobs, Progress
 from streamfw.outbox import Outbox
+from streamfw.unit_of_work import after_commit
 from tests.helpers import eventually
 from tests.unit.jobs.kit import SOON, reaches
 
@@ -177,6 +178,20 @@ async def test_a_transactional_member_cancels_its_own_set(site):
         id = await jobs.publish_all("q", [1], then="merge")
         await reaches(jobs, f"{id}.then", "waiting")
         assert (await jobs.get(id)).members == {"cancelled": 1}
+
+
+@pytest.mark.parametrize("site", ["sqlite", "mysql", "postgres"], indirect=True)
+async def test_a_job_that_committed_in_another_database_is_done(site, tmp_path):
+    @subscriber("q", transactional="other")
+    async def work(number: int, progress: Progress) -> int:
+        await after_commit(lambda: jobs.cancel(progress.id))
+        return number
+
+    jobs, brokers = Jobs("q"), {"default": site[0]["broker"], "other": f"sqlite:///{tmp_path}/other.db"}
+    async with App(work, components=[jobs], brokers=brokers).running() as app:
+        id = await app.publish("q", 7)
+        await reaches(jobs, id, "done")
+        assert await jobs.result(id, int) == 7
 
 
 @pytest.mark.parametrize("site", ["sqlite beside", "postgres beside"], indirect=True)
