@@ -310,8 +310,11 @@ def _choices(given):
     return {axis: {given[axis]} if axis in given else set(values) for axis, values in AXES.items()}
 
 
-def completed(given, rng, excluded=_EXCLUDED):
-    """Return a random case that has the given values and matches no excluded pattern, or None."""
+def completed(given, rng, excluded=_EXCLUDED, unused=()):
+    """Return a random case that has the given values and matches no excluded pattern, or None.
+
+    The `unused` axes keep their default if they can.
+    """
 
     def search(choices):
         if (choices := _narrowed(choices, excluded)) is None:
@@ -320,15 +323,24 @@ def completed(given, rng, excluded=_EXCLUDED):
         if axis is None:
             return Case(*map(min, choices.values()))
         values = rng.sample(sorted(choices[axis]), len(choices[axis]))
+        if axis in unused:
+            values.sort(key=lambda value: value != AXES[axis][0])
         return next(filter(None, (search({**choices, axis: {value}}) for value in values)), None)
 
     return search(_choices(given))
 
 
-def _with_a_history(given, rng):
+# A feature can hide a fault: an inbox hides repeats, and an outbox a failed publish. If each case drew a value on each
+# axis, most would have both. So the cases take turns with these chances that a feature is drawn.
+_DENSITIES = (1.0, 0.2, 0.2, 0.4, 0.2, 0.2, 0.4, 0.2, 0.2, 0.4)
+_ALWAYS_DRAWN = ("source", *_IN_A_ROW, "pace", "peer", "change", "target", "workers", "order")
+
+
+def _with_a_history(given, rng, density):
     """Return `completed`, with none to three events. Most values of an event's axis would make it three."""
     end = _IN_A_ROW[rng.choice((0, 1, 1, 1, 2, 2, 3)) :]
-    return completed(dict.fromkeys(end, "none") | given, rng) or completed(given, rng)
+    unused = [axis for axis in AXES if density < 1 and axis not in _ALWAYS_DRAWN and rng.random() >= density]
+    return completed(dict.fromkeys(end, "none") | given, rng, unused=unused) or completed(given, rng, unused=unused)
 
 
 def random_cases(seed, count, given=None):
@@ -344,7 +356,7 @@ def random_cases(seed, count, given=None):
         rng = random.Random(f"{seed} {number}")
         case = None
         while case is None:
-            case = _with_a_history(dict([rng.choice(values)]) | (given or {}), rng)
+            case = _with_a_history(dict([rng.choice(values)]) | (given or {}), rng, _DENSITIES[number % len(_DENSITIES)])
         found.append(case)
     return found
 

@@ -228,7 +228,8 @@ class History:
         if not self._case.in_sqlite:  # there a held handler would stop all publishes
             await scenario.wave(["held"], "hold")
         await scenario.wave()
-        self._release()
+        if self._case.pace == "quick" or self._case.has("timeout"):  # a slow transaction would time out each time
+            scenario.release()
         await scenario.start_web(OLD if config == BACK else config)  # the alias comes with step 4
         await scenario.wave()
         if self._case.order != "none":
