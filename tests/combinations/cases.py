@@ -356,7 +356,9 @@ def random_cases(seed, count, given=None):
         rng = random.Random(f"{seed} {number}")
         case = None
         while case is None:
-            case = _with_a_history(dict([rng.choice(values)]) | (given or {}), rng, _DENSITIES[number % len(_DENSITIES)])
+            case = _with_a_history(
+                dict([rng.choice(values)]) | (given or {}), rng, _DENSITIES[number % len(_DENSITIES)]
+            )
         found.append(case)
     return found
 
