@@ -84,7 +84,8 @@ class LeaseTable(HeldLeases[_Row], Protocol):
         """Store `Delivery.attempt`."""
 
     async def end_late(self, rows: Mapping[RowId, Version]) -> tuple[int, Collection[RowId]]:
-        """Remove these versions, whatever their token. Return their number, and the ids of locked rows, which stay."""
+        """Remove these versions, whatever their token. Return their number, and the ids of those that stay: locked
+        rows, and rows whose new lease is what holds their key."""
 
 
 class OpenRows(Generic[Row]):
@@ -137,6 +138,10 @@ class OpenRows(Generic[Row]):
     def overdue(self, now: float) -> list[Row]:
         """Return the rows whose lease has ended by our clock."""
         return [d for d in self.rows.values() if d.claim.until < now and d.id not in self.held]
+
+    def unrenewed(self, now: float) -> list[Row]:
+        """Return `overdue` rows, and also held ones. If a transaction breaks, its rows are free while they are open."""
+        return [d for d in self.rows.values() if d.claim.until < now and d.claim.leased]
 
     def soonest(self, after: float = -math.inf) -> float:
         """Return when the first lease ends by our clock, of those that do not end before `after`."""

@@ -236,9 +236,11 @@ class TableSource(Source, Generic[Row]):
         await self._store_put_back()
 
     def _spared(self) -> Mapping[RowId, str | None]:
-        """See `Claims.spared`: lost rows that this process has handled, or still handles."""
+        """See `Claims.spared`: rows without a lease that this process has handled, or still handles."""
         self._renewer.check()
         lapsed = {row.id: row.key for row in self._renewer.lapsed if self.out.rows.get(row.id) is row}
+        if self.subscription.transactional:
+            lapsed |= {row.id: row.key for row in self.out.unrenewed(time.monotonic())}
         return dict.fromkeys(self._outcomes.late) | self._lost_at_work.spared(self.pump) | lapsed
 
     async def _deliver_suspects(self) -> Sequence[Delivery]:
