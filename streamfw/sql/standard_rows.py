@@ -137,15 +137,18 @@ class StandardRows(SqlRows):
     async def end_late(self, rows: Mapping[RowId, Version]) -> tuple[int, Collection[RowId]]:
         """See `LeaseTable.end_late`."""
 
-        async def same(session: Session, lock: str) -> set[RowId]:
+        async def same(session: Session, lock: str, condition: str = "") -> set[RowId]:
             found: list[Record] = []
             for some in chunks(list(rows)):
-                sql = f"select id, message_id, created from {self.layout.by_id} where id in ({slots(some)}) {lock}"
-                found += await session.rows(sql, some)
+                sql = f"select id, message_id, created from {self.layout.by_id} where id in ({slots(some)})"
+                found += await session.rows(f"{sql} {condition} {lock}", some)
             return {row_id for row_id, message_id, created in found if rows[row_id] == (message_id, created / SECOND)}
 
         async def work(session: Session) -> tuple[int, Collection[RowId]]:
-            free = await same(session, self._dialect.skip_locked)
+            holds_no_key = ""
+            if self._ordered:
+                holds_no_key = f"and (message_key is null or token is null or leased_until <= {await session.now():d})"
+            free = await same(session, self._dialect.skip_locked, holds_no_key)
             await self._change(session, self.layout.delete, [], list(free))
             return len(free), await same(session, "")
 

@@ -9,6 +9,7 @@ import pytest
 
 from streamfw import App, Limit, subscriber
 from streamfw.broker import Settlement, Subscription
+from streamfw.brokerkit.leases.rows import Claim
 from streamfw.errors import Duplicate, Unavailable
 from streamfw.outcome import ACK
 from streamfw.sql.permits import _Member
@@ -161,6 +162,33 @@ async def test_a_late_success_leaves_a_row_that_was_requested_again(site, mode):
         await source.settle([Settlement(delivery, ACK)])
         await source.close()
         assert len(await waiting(app, "g")) == 1
+
+
+async def test_a_late_success_leaves_a_row_whose_new_lease_holds_its_key(site):
+    async with site.app().running() as app:
+        first = await app.connection().open(Subscription("q", "g", ordered_by="key"))
+        await app.publish("q", 1, key="k")
+        (late,) = await first.fetch(1, 1000)
+        await app.publish("q", 2, key="k")
+        site.sql(f"update streamfw_message set token = 7 where id = {late.id}")  # another process has claimed it
+        assert len(await first.settle([Settlement(late, ACK)])) == 1
+        assert site.sql("select count(*) from streamfw_message") == [2]
+        site.sql(f"update streamfw_message set leased_until = 1 where id = {late.id}")  # and was killed
+        (following,) = await first.fetch(1, 1000)
+        assert following.body == b"2"
+        await first.close()
+
+
+async def test_a_row_whose_transaction_broke_after_its_lease_is_not_claimed_while_it_is_open(site):
+    async with site.app().running() as app:
+        source = await app.connection().open(Subscription("q", "g", transactional=True))
+        await app.publish_many("q", [1, 2])
+        (running,) = await source.fetch(1, 1000)
+        source.out.held.add(running.id)  # a transaction that has lost its lock without noticing
+        running.claim = Claim(running.claim.token, 0.0)
+        site.sql(f"update streamfw_message set leased_until = 1 where id = {running.id}")
+        assert [one.body for one in await source.fetch(2, 1000)] == [b"2"]
+        await source.close()
 
 
 async def test_tables_of_an_earlier_release_get_the_new_ones(site):

@@ -5,8 +5,9 @@ If the handler then succeeds, the row belongs to nobody or to another process, a
 were ignored, two processes with slow handlers would repeat each other's work without end.
 
 So a success removes its row, whoever holds it, as long as it still exists. Only a row that another transaction has
-locked is left alone, and checked again before the next claim. Other outcomes (a retry, a dead letter) have no effect
-after the row was lost.
+locked is left alone, and checked again before the next claim. So is a row whose new lease holds its key, or a third
+process could begin that key beside the new owner. Other outcomes (a retry, a dead letter) have no effect after the row
+was lost.
 
 Rows are identified by their id, message id and timestamp. A database that was restored from a dump uses ids again, and
 a unique message that was requested again has a later timestamp.
