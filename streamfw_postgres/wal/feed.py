@@ -176,9 +176,9 @@ class Feed:
             self._subscription.pump.release(drop=_is_lost)
 
     @property
-    def is_ordered(self) -> bool:
-        """Whether the subscriber has an order."""
-        return self._order is not None
+    def needs_the_slot(self) -> bool:
+        """Whether the subscriber has an order or a limit, which holds only while no other process reads the slot."""
+        return self._order is not None or self._subscription.permits is not None
 
     def suspend(self) -> None:
         """Run no handler until `resume` or `lose`, because another process may take the slot."""

@@ -203,14 +203,14 @@ class LogReader:
             await asyncio.sleep(pause * random.uniform(0.75, 1.25))
 
     async def _suspend_without_lock(self) -> None:
-        """Stop ordered handlers unless the slot's lock is still ours. Otherwise another process could overtake them."""
-        ordered = [feed for feed in self._feeds.values() if feed.is_ordered]
-        if not ordered or not self._positions.open:
+        """Suspend subscribers with an order or a limit, unless the slot's lock is still ours."""
+        feeds = [feed for feed in self._feeds.values() if feed.needs_the_slot]
+        if not feeds or not self._positions.open:
             return
         with suppress(BrokerError):
             if await self.share.own(self.plan.shard):
                 return
-        for feed in ordered:
+        for feed in feeds:
             feed.suspend()
 
     def _explained(self, error: BrokerError) -> BrokerError:
