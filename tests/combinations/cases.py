@@ -236,6 +236,7 @@ IMPOSSIBLE = [  # there is no such program
         "a set needs a transaction in common with its records",
     ),
     (when(source="sqlite", transaction="own", jobs="cancel"), "a held handler would stop all writes"),
+    (when(source="sqlite", transaction="store", change="move", jobs="cancel"), "the same, in the store of a move"),
     (when(children="replaced", handler="not def"), "a child process runs a `def` handler"),
     (when(children="replaced", transaction="not none"), "a transaction stays in the app's process"),
     (when(orm="not none", transaction="none"), "the ORM is that of the transaction"),

@@ -150,9 +150,39 @@ def _outlasts_the_drain(case, ledger, call, time):
     return case.pace == "slow" and any(time - stop.time > DRAIN * 0.9 for stop in stops)
 
 
+def _outlasts_a_rebalance(case, ledger, call, other):
+    """brokers.md, "long handlers": a Kafka handler loses its partition after `rebalance_drain`."""
+    if (case.source, case.pace) != ("kafka", "slow") or other.time - call.time <= REBALANCE:
+        return False
+    changes = ledger.of("starting", MAIN)[1:] + ledger.of("stopping", MAIN)
+    return any(one.place < other.place for one in changes)
+
+
+def _waited_through_a_block(case, ledger, item, call):
+    """Return whether a blocked process may have had the message at work, but before the handler's first line."""
+    if case.pace != "slow" or (case.inbox, case.transaction, case.layers, case.limit) == ("none",) * 4:
+        return False
+    published = ledger.by_item("publishing").get(item, [call])[0]
+    for start, end in zip(ledger.of("blocked"), ledger.of("unblocked"), strict=False):
+        if start.replica == call.replica and published.place < start.place and 0 <= call.time - end.time < 1:
+            return True
+    return False
+
+
+def _was_sent_through_a_block(case, ledger, item, run):
+    """Return whether this may be the copy of a blocked relay, whose publish was under way."""
+    if case.pace != "slow" or not case.relayed:
+        return False
+    published = ledger.by_item("publishing").get(item, [run])[0]
+    blocks = zip(ledger.of("blocked"), ledger.of("unblocked"), strict=False)
+    return any(published.place < start.place and 0 <= run.time - end.time < 1 for start, end in blocks)
+
+
 def outlasted(case, ledger, call, other):
     """handlers.md: a thread or a blocked process that outlasts its lease or session may run beside `other`."""
     if case.handler == "def" and _outlasts_the_drain(case, ledger, call, other.time):
+        return True
+    if (case.handler, case.order) == ("def", "none") and _outlasts_a_rebalance(case, ledger, call, other):
         return True
     for moment in moments(case, ledger):
         unstoppable = case.handler == "def" or "blocked" in moment.cause or "stalled" in moment.cause
@@ -171,7 +201,7 @@ def ends_late(case, ledger, item, run):
     runs = ledger.by_item("handled", run.group)[item]
     if run is runs[0]:
         return False
-    if _copies(case, ledger, item, run.group):
+    if _copies(case, ledger, item, run.group) or _was_sent_through_a_block(case, ledger, item, run):
         return True
     return any(outlasted(case, ledger, _call_of(ledger, one), run) for one in runs)
 
@@ -235,10 +265,12 @@ def _cause_of_repeat(case, ledger, item, earlier, later, used):
             return "its sender was interrupted"
     if _outlasts_the_drain(case, ledger, call, run.time):
         return "it outlasted the drain"
-    if (case.source, case.pace, case.order) == ("kafka", "slow", "none") and run.time - call.time > REBALANCE:
-        changes = ledger.of("starting", MAIN)[1:] + ledger.of("stopping", MAIN)
-        if any(one.place < run.place for one in changes):  # brokers.md, "long handlers"
-            return "it outlasted a rebalance"
+    if _waited_through_a_block(case, ledger, item, _call_of(ledger, later)) and not used["blocked"]:
+        used["blocked"] += 1
+        return "its process was blocked past its lease, before its handler began"
+    # With an order the handler is cancelled first. Only the step that stores its mark can still be cut off.
+    if (case.order == "none" or case.inbox != "none") and _outlasts_a_rebalance(case, ledger, call, run):
+        return "it outlasted a rebalance"
     if case.inbox == "none" and is_resent(case):
         return "tracked and sent again"
     one_position = case.inbox == "none" and case.source in ("stream", "wal")

@@ -212,8 +212,9 @@ class Scenario:
 
     def calls_at_work(self):
         calls = self.ledger.of("begin", MAIN)  # before the ends, because a thread may begin a call between the two
+        killed = {call.call for call in calls if call.count and not psutil.pid_exists(call.count)}  # child processes
         ends = excuses.ends_of_calls(self.ledger)
-        return [call for call in calls if ends[call.call] == math.inf]
+        return [call for call in calls if ends[call.call] == math.inf and call.call not in killed]
 
     def release(self):
         """Let the handlers of all items up to now end."""

@@ -164,7 +164,8 @@ class Service:
         own = own and case.change != "move"
         store = "marks" if case.marks == "other" else "default" if own else self.store
         if self.role == OTHER:
-            resent = case.outbox == "tracked" and case.crashes  # a copy must not outlive its mark
+            # A copy must not outlive its mark.
+            resent = (case.outbox == "tracked" or (case.relayed and case.peer == "blocking")) and case.crashes
             return Inbox(store, keep=timedelta(seconds=LONG if resent else 1))
         return Inbox(
             **(self._db if store == "db" else {"store": store}), mode=case.inbox, lease=self._lease, scope=self._scope
