@@ -16,14 +16,14 @@ import asyncpg
 import msgspec
 import pytest
 
-from streamfw import App, Message, UnitConnection, subscriber
+from streamfw import App, Limit, Message, UnitConnection, subscriber
 from streamfw.errors import BrokerRefused
 from streamfw.inbox import Inbox
 from streamfw.testing import TestApp
 from streamfw_postgres import Change, PostgresBroker, SlotWatch, Wal, WalMessages, migrate, slot_watch
 from streamfw_postgres.wal import columns, reader, readers
 from streamfw_postgres.wal.values import known_types
-from tests.helpers import eventually
+from tests.helpers import eventually, pumps_of
 from tests.services.postgres import Postgres
 
 from .kit import Order, app_of
@@ -684,6 +684,33 @@ async def test_a_process_that_was_suspended_begins_nothing_old(
     # A transaction comes again as a whole, so what was done before may come twice, and nothing else.
     assert {order for order, times in seen.items() if times > 1} <= before
     assert max(seen.values()) <= 2
+
+
+async def test_no_limited_handler_begins_while_another_process_may_have_the_slot(server, sql):
+    begun = []
+    may_end = asyncio.Event()
+
+    @subscriber(Wal("orders"), workers=1, limit=Limit(1))
+    async def handle(order: Order) -> None:
+        begun.append(order.id)
+        await may_end.wait()
+
+    others = "select pg_terminate_backend(pid) from pg_stat_activity where datname = $1 and pid <> pg_backend_pid()"
+    async with app_of(server, handle).running() as app:
+        (pump,) = pumps_of(app)
+        await sql.execute("insert into orders values (1, 'tea'), (2, 'milk')")
+        await eventually(lambda: begun and pump.worker_pool.ready)
+        await server.administer(f'alter database "{server.database}" connection limit 0')
+        try:
+            await sql.execute(others, server.database)
+            await eventually(lambda: pump.worker_pool.shelf)
+            may_end.set()
+            await eventually(lambda: not any(slot.busy for slot in pump.worker_pool.slots))
+            assert begun == [1]
+        finally:
+            may_end.set()
+            await server.administer(f'alter database "{server.database}" connection limit -1')
+        await eventually(lambda: 2 in begun)
 
 
 async def test_a_slot_that_survives_a_failover(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
