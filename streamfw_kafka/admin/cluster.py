@@ -222,14 +222,15 @@ class Cluster:
 
     # -- offsets
 
-    async def earliest(self, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
-        """Return the first existing offset of each partition."""
-        return await self._offsets(dict.fromkeys(partitions, _EARLIEST))
+    async def earliest(self, partitions: Iterable[TopicPartition], strict: bool = True) -> dict[TopicPartition, int]:
+        """Return the first existing offset of each partition. With `strict`, raises `MissingTopic` for a partition that
+        does not exist. Otherwise such partitions are left out."""
+        return await self._offsets(dict.fromkeys(partitions, _EARLIEST), strict)
 
-    async def latest(self, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
+    async def latest(self, partitions: Iterable[TopicPartition], strict: bool = True) -> dict[TopicPartition, int]:
         """Return the offset behind the last readable record of each partition. With ``read_committed`` that is before
-        the first open transaction."""
-        return await self._offsets(dict.fromkeys(partitions, _LATEST))
+        the first open transaction. `strict`: as in `earliest`."""
+        return await self._offsets(dict.fromkeys(partitions, _LATEST), strict)
 
     async def ends(self, name: str) -> dict[TopicPartition, int]:
         """Return `latest` for all partitions of a topic."""
@@ -241,7 +242,7 @@ class Cluster:
         found = await self._offsets(dict.fromkeys(partitions, max(0, round(timestamp * 1000))))
         return {tp: offset if offset >= 0 else None for tp, offset in found.items()}
 
-    async def _offsets(self, wanted: dict[TopicPartition, int]) -> dict[TopicPartition, int]:
+    async def _offsets(self, wanted: dict[TopicPartition, int], strict: bool = True) -> dict[TopicPartition, int]:
         what = "asking for offsets"
         found: dict[TopicPartition, int] = {}
 
@@ -255,7 +256,7 @@ class Cluster:
                         raise response_error(code, f"{topic}-{partition}")
                     found[TopicPartition(topic, partition)] = offset
 
-        await self._of_leaders(what, lambda: wanted.keys() - found.keys(), some)
+        await self._of_leaders(what, lambda: wanted.keys() - found.keys(), some, strict)
         return found
 
     async def delete_records(self, before: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
@@ -281,9 +282,10 @@ class Cluster:
         what: str,
         left: Callable[[], Collection[TopicPartition]],
         some: Callable[[int, Collection[TopicPartition]], Awaitable[None]],
+        strict: bool = True,
     ) -> None:
         """Send requests to the leaders of the remaining partitions at the same time, and repeat it for those that have
-        moved."""
+        moved. `strict`: as in `earliest`."""
 
         async def once() -> None:
             partitions = left()
@@ -291,9 +293,10 @@ class Cluster:
             led: defaultdict[int, list[TopicPartition]] = defaultdict(list)
             for tp in partitions:
                 leaders = found.get(tp.topic) or ()
-                if tp.partition >= len(leaders):
+                if tp.partition < len(leaders):
+                    led[leaders[tp.partition]].append(tp)
+                elif strict:
                     raise MissingTopic(f"Kafka: {what}: there is no partition {tp.topic}-{tp.partition}")
-                led[leaders[tp.partition]].append(tp)
             if -1 in led:
                 raise LeaderNotAvailableError(f"{led[-1][0].topic}-{led[-1][0].partition} has no leader")
             await asyncio.gather(*(some(leader, tps) for leader, tps in led.items()))

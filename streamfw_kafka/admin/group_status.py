@@ -161,7 +161,7 @@ async def _ends(cluster: Cluster, partitions: Iterable[TopicPartition]) -> dict[
     leaders = await cluster.look(names, strict=False) if names else {}
     there = [tp for tp in partitions if _has_leader(leaders.get(tp.topic), tp.partition)]
     try:
-        return await cluster.latest(there)
+        return await cluster.latest(there, strict=False)
     except BrokerUnavailable:  # a leader has moved; the other facts are still useful
         return {}
 

@@ -3,15 +3,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final
 
 import msgspec
 from aiokafka import TopicPartition
 
 from streamfw.broker import QueueStatus
+from streamfw.brokerkit.cancellation import ended
+from streamfw.errors import BrokerUnavailable
 from streamfw.message import Message
 from streamfw_kafka.protocol.log_reader import reading
 
@@ -21,6 +25,8 @@ from .group_status import GroupPartition, GroupStatus, read_status
 from .mirrors import SUFFIX, Mirror, in_use, read_mirrors
 
 __all__ = ["read_queues", "read_waiting"]
+
+_SILENCE: Final = 0.5  # seconds of reading until the next look for deleted topics
 
 
 class _Unread(msgspec.Struct, frozen=True):
@@ -32,8 +38,8 @@ class _Unread(msgspec.Struct, frozen=True):
 
 
 async def read_queues(cluster: Cluster) -> Sequence[QueueStatus]:
-    """Return the depth of every topic for every group that has read it, and of topics without a group. Raises
-    `BrokerError`."""
+    """Return the depth of every topic for every group that has read it, and of topics without a group. A topic
+    that is deleted meanwhile is left out. Raises `BrokerError`."""
     groups = await read_status(cluster, None)
     read: defaultdict[tuple[str, str], list[GroupPartition]] = defaultdict(list)
     for group in groups:
@@ -49,9 +55,10 @@ async def read_queues(cluster: Cluster) -> Sequence[QueueStatus]:
     names = {name for name, _ in read}
     unread |= await _without_groups(cluster, [name for name in await cluster.names() if name not in names])
     ages = await _ages(cluster, (one for some in unread.values() for one in some))
+    deleted = await _deleted(cluster, {name for name, _ in unread})
     found = []
     for key in sorted(unread):
-        if not _is_retry(read, key):
+        if key[0] not in deleted and not _is_retry(read, key):
             retries = read.get((f"{key[0]}.{key[1]}.retry", key[1]), ())
             found.append(
                 QueueStatus(
@@ -105,6 +112,14 @@ def _consumers(groups: Sequence[GroupStatus]) -> dict[tuple[str, str], int]:
     return {key: len(members) for key, members in found.items()}
 
 
+async def _deleted(cluster: Cluster, names: Collection[str]) -> set[str]:
+    """Return those of these topics that do not exist any more."""
+    if not names:
+        return set()
+    leaders = await cluster.look(names, strict=False)
+    return {name for name, led in leaders.items() if led is None}
+
+
 async def _without_groups(cluster: Cluster, names: Sequence[str]) -> dict[tuple[str, str], list[_Unread]]:
     leaders = await cluster.look(names, strict=False) if names else {}
     partitions = [
@@ -117,29 +132,57 @@ async def _without_groups(cluster: Cluster, names: Sequence[str]) -> dict[tuple[
 
 
 async def _stored(cluster: Cluster, partitions: Sequence[TopicPartition]) -> dict[str, list[_Unread]]:
-    """Return everything that the topics of these partitions store."""
-    first, last = await cluster.earliest(partitions), await cluster.latest(partitions)
+    """Return everything that the topics of these partitions store. Deleted topics are left out."""
+    first = await cluster.earliest(partitions, strict=False)
+    last = await cluster.latest(first, strict=False)
     found: defaultdict[str, list[_Unread]] = defaultdict(list)
-    for tp in partitions:
+    for tp in sorted(last):
         found[tp.topic] += [_Unread(tp, first[tp], last[tp])] if first[tp] < last[tp] else []
     return found
 
 
 async def _ages(cluster: Cluster, unread: Iterable[_Unread]) -> dict[_Unread, float]:
     """Return how many seconds ago the first record of each was published. Groups at different places of a partition
-    need a round each."""
+    need a round each. Deleted topics are left out."""
     found: dict[_Unread, float] = {}
     left, now = set(unread), time.time()
     while left:
         these = {one.tp: one for one in left}
-        left -= set(these.values())
-        async with reading(cluster.nodes, {tp: (one.begin, one.end) for tp, one in these.items()}) as reader:
-            while records := await reader.some():
-                for record in records:
-                    tp = TopicPartition(record.topic, record.partition)
-                    found.setdefault(these[tp], max(0.0, now - record.timestamp / 1000))
-                    reader.leave(tp)
+        lost: set[_Unread] = set()
+        task = asyncio.create_task(_note_ages(cluster, these, now, found), name="streamfw kafka ages")
+        try:
+            while not task.done() and not lost:
+                await asyncio.wait([task], timeout=_SILENCE)
+                if not task.done():
+                    lost = await _lost(cluster, left - found.keys())
+        finally:
+            await ended((task,))
+        if lost:
+            left -= lost | found.keys()
+        else:
+            task.result()
+            left -= set(these.values())
     return found
+
+
+async def _note_ages(
+    cluster: Cluster, unread: Mapping[TopicPartition, _Unread], now: float, ages: dict[_Unread, float]
+) -> None:
+    """Add the age of each partition's first unread record to `ages`. For a deleted topic, it waits until a timeout."""
+    async with reading(cluster.nodes, {tp: (one.begin, one.end) for tp, one in unread.items()}) as reader:
+        while records := await reader.some():
+            for record in records:
+                tp = TopicPartition(record.topic, record.partition)
+                ages.setdefault(unread[tp], max(0.0, now - record.timestamp / 1000))
+                reader.leave(tp)
+
+
+async def _lost(cluster: Cluster, unread: Collection[_Unread]) -> set[_Unread]:
+    """Return the offsets whose topic is deleted. A topic that is created again shows by its earlier end."""
+    with suppress(BrokerUnavailable):  # the reader reports an outage that lasts
+        ends = await cluster.latest({one.tp for one in unread}, strict=False)
+        return {one for one in unread if ends.get(one.tp, 0) < one.end}
+    return set()
 
 
 async def read_waiting(cluster: Cluster, topic: str, group: str, limit: int) -> Sequence[Message]:
