@@ -20,6 +20,7 @@ from streamfw.http.activity import SubscriberActivity
 from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.depths import Depth, keeps_topics, mark_repeated, read_depths
 from streamfw.observe.diagnosis import State, gravest, of_queue
+from streamfw.observe.outbox_queues import outbox_wait
 from streamfw.util.printable import one_line
 
 from .advice import proposed
@@ -188,7 +189,12 @@ def _show_unread(found: Sequence[Depth], with_topics: Container[str]) -> None:
     """Tell which messages no group reads. The name may be misspelt. `with_topics`: brokers that keep them anyway."""
     names = sorted({one.name for one in found if one.group})
     for one in found:
-        if one.group and (one.unread or 0.0) > _FORGOTTEN and not one.consumers:
+        count = (one.waiting or 0) + (one.delayed or 0)
+        is_abandoned = (one.unread or 0.0) > _FORGOTTEN and not one.consumers
+        if (wait := outbox_wait(one.name)) is not None:
+            if count and (is_abandoned or not one.group):
+                say(f"{one_line(wait.title)} ({counted(count, 'message')}). {wait.advice}", "yellow")
+        elif one.group and is_abandoned:
             name, group = one_line(one.name), one_line(one.group)
             command = proposed("forget", name, "--group", group)
             say(
@@ -196,8 +202,7 @@ def _show_unread(found: Sequence[Depth], with_topics: Container[str]) -> None:
                 f"If the group is no longer used: `{command}`.",
                 "yellow",
             )
-        if not one.group and not one.dead_letters:
-            count = (one.waiting or 0) + (one.delayed or 0)
+        elif not one.group and not one.dead_letters:
             text = f"No group reads {one_line(one.name)} ({counted(count, 'message')}).{meant(one.name, names)}"
             if one.broker not in with_topics:
                 text += f" `{proposed('forget', one_line(one.name))}` discards what waits there."

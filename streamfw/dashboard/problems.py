@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from streamfw.http.reports import Report
 from streamfw.observe.diagnosis import UNREAD, Diagnosis, State, WaitingRetry, gravest, of_queue
+from streamfw.observe.outbox_queues import outbox_wait
 from streamfw.util.quantities import age, counted
 
 from .brokers import PATIENCE, RETRIES, BrokerWatcher, Queue
@@ -130,6 +131,8 @@ def _of_queue(queue: Queue, flows: Mapping[str, Flow], late: float) -> Iterator[
         yield Problem(
             False, f"{name} is paused", f"{facts} It stays paused until it is resumed.", "queue", key, "paused"
         )
+    elif not key.group and (wait := outbox_wait(key.name)) is not None:
+        yield Problem(False, wait.title, f"{facts} {wait.advice}", "queue", key, wait.state)
     elif not key.group:
         reason = f"{facts} Its subscriber has never run, or the name is misspelt."
         yield Problem(False, f"No group reads {name}", reason, "queue", key, "no group")

@@ -27,6 +27,8 @@ from streamfw.outbox.outbox import Outbox
 
 from .kit import TOKEN, shop, text_of, visiting
 
+TARGET = "outbox.default.to-0123456789ab"
+
 
 def problems_after(*readings, gauges=None):
     """The problems of a queue after readings that are 40 seconds apart."""
@@ -54,6 +56,9 @@ def problems_after(*readings, gauges=None):
         ([{"waiting": count, "consumers": 1} for count in (1, 2, 3)], "is growing", "3 messages waiting"),
         ([{"waiting": 0, "paused": True}], "is paused", "until it is resumed"),
         ([{"waiting": 1, "group": ""}], "No group reads orders", "misspelt"),
+        ([{"waiting": 1, "group": "", "name": f"{TARGET}.ba9876543210"}], "The broker refuses", "relay's log"),
+        ([{"waiting": 1, "group": "", "name": f"{TARGET}.ba9876543210.left"}], "The broker refuses", "relay's log"),
+        ([{"waiting": 1, "group": "", "name": TARGET}], "wait for a relay", "They are sent when"),
     ],
 )
 def test_a_problem_has_its_reason(readings, title, reason):

@@ -11,10 +11,16 @@ from pathlib import Path
 import pytest
 
 from streamfw.broker import Subscription
+from streamfw.cli.status import Depth, _show_unread
 from streamfw.message import Headers, Outgoing
+from streamfw.outbox.outbox import queue_of
+from streamfw.outbox.ownership import Origin, digest
+from streamfw.outbox.sharing import GROUP, LEFT, queue_to
 from tests.unit.kept_broker import KeptBroker, Run, kept_url, put, runner
 
 _numbers = itertools.count()
+_TARGET = queue_to(queue_of("default"), Origin("shop", "kafka://localhost:9092"))
+_HELD = f"{_TARGET}.{digest('orders')}"
 
 
 @pytest.fixture
@@ -55,6 +61,27 @@ def test_status_shows_what_waits_and_for_whom(run: Run, shop: str) -> None:
     assert ["orders", "shop", "2", "0"] in rows
     assert ["orders.dead", "(none", "yet)", "1"] in rows
     assert "No group reads ordres (1 message). Is orders meant? `streamfw forget ordres --broker URL` discards" in out
+
+
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [(_HELD, "The broker refuses"), (_HELD + LEFT, "The relay's log names the reason"), (_TARGET, "wait for a relay")],
+)
+def test_status_does_not_advise_to_forget_outbox_messages(run: Run, url: str, name: str, words: str) -> None:
+    put(url, Outgoing(name=name, body=b"{}", message_id="1"))
+    code, out, _ = run("status", "--broker", url)
+    assert code == 0
+    assert words in " ".join(out.split())
+    assert "forget" not in out
+    assert "No group reads" not in out
+
+
+def test_status_does_not_advise_to_forget_a_relay_that_is_long_gone(capsys: pytest.CaptureFixture[str]) -> None:
+    depth = Depth(name=_TARGET, group=GROUP, waiting=2, consumers=0, unread=1e7, broker="", dead_letters=False)
+    _show_unread([depth], ())
+    out = " ".join(capsys.readouterr().out.split())
+    assert "wait for a relay (2 messages)" in out
+    assert "forget" not in out
 
 
 def test_status_for_programs(run: Run, shop: str) -> None:

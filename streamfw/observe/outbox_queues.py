@@ -1,0 +1,34 @@
+"""Explains the queues in which an outbox keeps messages for one target, for the command line and the dashboard.
+
+They may have no group, like a misspelt name. But their messages are committed, so nobody should discard them.
+`streamfw.outbox.sharing` makes their names.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final, NamedTuple
+
+__all__ = ["OutboxWait", "outbox_wait"]
+
+_NAME: Final = re.compile(r"outbox\..+\.to-[0-9a-f]{12}(?P<held>\.[0-9a-f]{12}(\.left)?)?")
+
+
+class OutboxWait(NamedTuple):
+    """Why messages wait. `title` has no full stop, `advice` is whole sentences, and `state` is a word for the queue."""
+
+    title: str
+    advice: str
+    state: str
+
+
+def outbox_wait(name: str) -> OutboxWait | None:
+    """Return why messages wait in a target's queue or in a held queue. None for any other name."""
+    match = _NAME.fullmatch(name)
+    if match is None:
+        return None
+    if match["held"]:
+        advice = "The relay's log names the reason. They are sent when the broker accepts them."
+        return OutboxWait(f"The broker refuses the outbox messages in {name}", advice, "refused")
+    advice = "They are sent when an app with a relay for their broker runs."
+    return OutboxWait(f"The outbox messages in {name} wait for a relay", advice, "no relay")
