@@ -31,6 +31,7 @@ class Reachability:
         self._waiting: set[Signal] = set()
         self._woke = -math.inf
         self._since = self._last = 0.0
+        self._is_back = False  # the broker was reached after the last failed publish
         self.refusal: BaseException | None = None  # of the last publish, if it failed
         self.arrival: Arrival | None = None  # until a broker that was away at the start is ready
 
@@ -49,7 +50,7 @@ class Reachability:
         so may never publish again.
         """
         if isinstance(self.refusal, Unavailable | OutcomeUnknown | BrokerUnavailable):
-            self._last = -math.inf
+            self._is_back = True
         now = self._clock()
         if now - self._woke >= WAKE_EVERY:
             self._woke = now
@@ -60,9 +61,11 @@ class Reachability:
         """Note a failed publish. Errors about the message itself are ignored."""
         if not isinstance(error, Unavailable | OutcomeUnknown | Blocked | BrokerError):
             return
-        self._last = self._clock()
-        if self.refusal is None:
-            self._since = self._last
+        now = self._clock()
+        if self.refusal is None or now - self._last > FORGET:
+            self._since = now
+        self._last = now
+        self._is_back = False
         self.refusal = error
 
     def publish_worked(self) -> None:
@@ -73,6 +76,6 @@ class Reachability:
     def health(self) -> Health:
         """Unhealthy if publishing has failed for some seconds, up to the last attempt."""
         now = self._clock()
-        if self.refusal is None or now - self._since < PATIENCE or now - self._last > FORGET:
+        if self.refusal is None or self._is_back or now - self._since < PATIENCE or now - self._last > FORGET:
             return Health(True)
         return Health(False, f"publishing has failed for {now - self._since:.0f} s: {self.refusal}")

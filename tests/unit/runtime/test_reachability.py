@@ -57,6 +57,20 @@ def test_publishing_is_unhealthy_after_some_seconds_and_not_for_ever() -> None:
     assert reachability.health().ok
 
 
+@pytest.mark.parametrize("was_reached", [False, True])
+def test_a_forgotten_failure_does_not_count_for_a_new_one(was_reached: bool) -> None:
+    now = 0.0
+    reachability = Reachability(lambda: now)
+    reachability.publish_failed(Unavailable("away"))
+    if was_reached:
+        reachability.works()
+    now += FORGET + 1
+    reachability.publish_failed(Unavailable("away again"))
+    assert reachability.health().ok
+    now += PATIENCE
+    assert reachability.health().detail == f"publishing has failed for {PATIENCE:.0f} s: away again"
+
+
 @pytest.mark.parametrize(("error", "is_over"), [(Unavailable("away"), True), (Blocked("memory alarm"), False)])
 def test_the_end_of_an_outage_needs_no_publish_to_show_in_health(error, is_over):
     now = 0.0
