@@ -10,6 +10,9 @@ Theory of operation
     Another relay may have the right, and a queue may be full for a moment only. Such a row is *left*: it goes to a
     second queue of its name, and the rows of its key follow it there for all names. They pass it after `GRACE`.
     Meanwhile a relay without the right takes no turn for that name, or many such relays would keep the others out.
+
+    A busy key may never empty its held queue. So once a name is *accepted* again, the rows of its keys follow it for
+    all names too, and go to the second queues. Held rows stay where they are, because a move would change their order.
 """
 
 from __future__ import annotations
@@ -89,7 +92,8 @@ class _Stops:
 class Held:
     """The work of one relay on the held queues of its target. `send` publishes rows in order by key.
 
-    `reason`: why the app is unhealthy, or None. `count`: the number of held rows.
+    `reason`: why the app is unhealthy, or None. `count`: the number of held rows. `accepted`: the lanes with rows
+    whose name the broker accepts again.
     """
 
     def __init__(
@@ -105,12 +109,14 @@ class Held:
         self._token = secrets.randbits(30) | 1
         self._refused: dict[int, _Refusal] = {}
         self._forbidden: dict[str, tuple[float, _Refusal]] = {}  # by lane, with the time until which it counts
+        self._oldest: dict[str, int] = {}  # the first row of each lane in the last list
         self._retries, self._retry_at, self._newest = 0, 0.0, 0
         self._listing = 0.0  # seconds that the last list of many rows took
         self._signal = Signal()
         self._woken = self._stopping = False
         self.reason: str | None = None
         self.count = 0
+        self.accepted: set[str] = set()
 
     def wake(self) -> None:
         """Look at the held queues soon."""
@@ -125,11 +131,12 @@ class Held:
     async def run(self, longest: float) -> None:
         """Send held rows until `stop`. While there are some, two looks are at most `longest` seconds apart."""
         pause = longest
+        began = 0.0
         while not self._stopping:
             if not self._woken and pause >= longest and not self.count:
                 await self._signal.wait()
             elif not self._woken:
-                until_retry = self._retry_at - time.monotonic() if self._refused else pause
+                until_retry = self._next_try(began) - time.monotonic() if self._refused else pause
                 await self._signal.wait_for(min(pause, max(until_retry, _SOON)))
             self._woken, began = False, time.monotonic()
             try:
@@ -140,6 +147,11 @@ class Held:
                 self._retry_at, self.count = time.monotonic() + longest, self.count or 1
             pause = _SOON if is_busy else min(2 * pause, longest)
             await self._rest(max(min(time.monotonic() - began, 1.0), min(_REST * self._listing, _TURN)))
+
+    def _next_try(self, last_look: float) -> float:
+        """Return the time of the next retry, or the end of a grace that the last look has not seen, if earlier."""
+        ends = [one.grace_ends for one in self._refused.values() if one.grace_ends > last_look]
+        return min([self._retry_at, *ends])
 
     async def _rest(self, seconds: float) -> None:
         """Leave the turn to the others, and the store to other work. Only `stop` ends this pause early."""
@@ -155,6 +167,7 @@ class Held:
         rows = [_Row(row_id, queue.removesuffix(LEFT), key) for row_id, queue, key in listed]
         self._refused = {row.id: self._refused[row.id] for row in rows if row.id in self._refused}
         self.count = len(rows)
+        self._note_accepted(rows)
         retries = not self._refused or time.monotonic() >= self._retry_at
         self._retries = self._retries if self._refused else 0
         due = self._due(rows, retries)
@@ -168,6 +181,15 @@ class Held:
             self._retry_at = time.monotonic() + self._outbox.backoff.pause(self._retries)
         self._report()
         return is_busy
+
+    def _note_accepted(self, rows: Sequence[_Row]) -> None:
+        """Update `accepted` from a list. A lane that has lost its first row is being sent, maybe by another relay."""
+        oldest = {row.lane: row.id for row in reversed(rows)}
+        self.accepted.intersection_update(oldest)
+        for lane, row_id in oldest.items():
+            if row_id > self._oldest.get(lane, row_id) and row_id not in self._refused:
+                self.accepted.add(lane)
+        self._oldest = oldest
 
     def _due(self, rows: Sequence[_Row], retries: bool) -> list[_Row]:
         """Return the rows to try. Without `retries`, refused rows wait, unless their grace has just ended."""
@@ -189,6 +211,7 @@ class Held:
     async def _in_turn(self, rows: Sequence[_Row], targets: Sequence[str]) -> bool:
         """Send rows. Return False if another relay has the turn."""
         stops, size = _Stops(), self._outbox.batch
+        proven: set[str] = set()
         try:
             for start in range(0, len(rows), size):
                 page = rows[start : start + size]
@@ -196,21 +219,30 @@ class Held:
                     for target in targets:
                         if not await self._store.take_turn(target, self._token, _TURN):
                             return False
-                    page = await self._send_first_name(page, stops)
+                    page = await self._send_some(page, stops, proven)
         finally:
             with suppress(BrokerError):  # then they expire
                 for target in targets:
                     await self._store.take_turn(target, self._token, 0.0)
         return True
 
-    async def _send_first_name(self, page: Sequence[_Row], stops: _Stops) -> list[_Row]:
-        """Send rows of one name, because a broker may fail a whole call for a missing right. Return the others."""
+    async def _send_some(self, page: Sequence[_Row], stops: _Stops, proven: set[str]) -> list[_Row]:
+        """Send rows in one call, and return the others.
+
+        A broker may fail a whole call for a missing right. So only the lanes in `proven`, which it has accepted in this
+        turn, share a call. Otherwise a key that alternates between names would need a call for each row. Any other
+        lane sends one row of each key, because other names pass until that call has ended.
+        """
+        lanes = {page[0].lane}
+        if page[0].lane in proven:
+            lanes = set(proven)
         chosen: list[_Row] = []
         later: set[str | None] = set()
         for row in page:
-            if row.lane == page[0].lane and row.key not in later:
+            is_chosen = row.lane in lanes and row.key not in later
+            if is_chosen:
                 chosen.append(row)
-            elif row.key is not None:
+            if row.key is not None and not (is_chosen and row.lane in proven):
                 later.add(row.key)
         messages = await self._store.read([row.id for row in chosen])
         done = {row.id for row in chosen if row.id not in messages}  # by another relay
@@ -218,7 +250,15 @@ class Held:
         ended: list[int] = []
         dead: list[tuple[Message, DeadLetter]] = []
         failed: set[str | None] = set()
+        refused: set[str] = set()
         for row, answer in zip(chosen, await self._send([messages[row.id] for row in chosen]), strict=True):
+            if answer is None:
+                proven.add(row.lane)
+                self.accepted.add(row.lane)
+            elif isinstance(answer, PublishError):
+                refused.add(row.lane)
+            if isinstance(answer, PublishError) and len(lanes) > 1:
+                continue  # a call for its name alone tells the reason
             if isinstance(answer, PublishError) and row.key in failed:
                 continue  # it was not sent
             done.add(row.id)
@@ -231,6 +271,7 @@ class Held:
                 dead.append((messages[row.id], answer))
             if answer is not None and row.key is not None:
                 failed.add(row.key)
+        proven.difference_update(refused)
         if dead:
             await self._sharing.bury(dead)
         if ended:
@@ -247,6 +288,8 @@ class Held:
         concerns_us = not self._sharing.is_reported_by_another(message)
         refusal = _Refusal(since, str(error), holds_key, grace_ends, concerns_us, lacks_right(error))
         self._refused[row.id] = refusal
+        if is_of_name(error):
+            self.accepted.discard(row.lane)
         if refusal.lacks_right and has_grace:
             self._forbidden[row.lane] = now + GRACE, refusal
         return holds_key

@@ -192,7 +192,9 @@ class Relay(Component):
         """Send the rows that follow none in the queues `held`. A row that is refused by name moves to such a queue.
         After any other failure, a row is tried again in its place, and holds back its key."""
         sharing = None if self._held is None else self._sharing
-        behind = await sharing.behind_held(rows, held) if sharing is not None and held else {}
+        behind: dict[int, str] = {}
+        if sharing is not None and self._held is not None and held:
+            behind = await sharing.behind_held(rows, held, self._held.accepted)
         free = [place for place in range(len(rows)) if place not in behind]
         answers = dict(zip(free, await self._send([rows[place] for place in free]), strict=True))
         fates: list[Fate] = [None] * len(rows)

@@ -18,7 +18,7 @@ Theory of operation
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -107,15 +107,22 @@ class Sharing:
         """Return the queue for a row that the broker has refused."""
         return f"{self.queue}.{digest(name_of(row))}{LEFT if left else ''}"
 
-    async def behind_held(self, rows: Sequence[Message], held: Sequence[str]) -> dict[int, str]:
-        """Return the held queues for those rows that have to follow a held one, by place."""
+    async def behind_held(
+        self, rows: Sequence[Message], held: Sequence[str], accepted: Collection[str]
+    ) -> dict[int, str]:
+        """Return the held queues for those rows that have to follow a held one, by place.
+
+        All names of a key follow a left row, or a row in one of the queues `accepted`.
+        """
+        for_all = [one for one in held if one.endswith(LEFT) or one in accepted]
+        for_name = [one for one in held if one not in for_all]
         ways: dict[int, str] = {}
         names: dict[str, list[int]] = {}
         for place, row in enumerate(rows):
             if row.key is not None:
                 names.setdefault(name_of(row), []).append(place)
-        searches = [([one for one in held if one.endswith(digest(name))], names[name], False) for name in names]
-        searches.append(([one for one in held if one.endswith(LEFT)], list(chain(*names.values())), True))
+        searches = [([one for one in for_name if one.endswith(digest(name))], names[name], False) for name in names]
+        searches.append((for_all, list(chain(*names.values())), True))
         for queues, places, left in searches:
             if queues and places:
                 keys = {key for place in places if (key := rows[place].key) is not None}

@@ -15,6 +15,9 @@ from streamfw.errors import Blocked, BrokerRefused, Rejected, Unavailable, Unrou
 from streamfw.failures.publishes import caused, lacks_right
 from streamfw.memory.broker import MemoryBroker, MemoryConnection
 from streamfw.outbox import Outbox, held, leftovers, refusals, relay
+from streamfw.outbox.outbox import name_of
+from streamfw.outbox.relay_registry import RelayStore
+from streamfw.outbox.sharing import Sharing
 from streamfw.tables import QueueTable
 from streamfw_kafka import KafkaBroker
 from streamfw_mysql import MySqlBroker
@@ -42,8 +45,8 @@ class Site:
     def __init__(self, store, **options):
         self.store, self.options = store, options
 
-    def app(self, default, *handlers, name=None, **options):
-        outbox = Outbox(always=True, backoff=QUICK, **self.options, **options)
+    def app(self, default, *handlers, name=None, backoff=QUICK, **options):
+        outbox = Outbox(always=True, backoff=backoff, **self.options, **options)
         return App(*handlers, name=name, brokers={"default": default, "db": self.store()}, store="db", outbox=outbox)
 
 
@@ -173,6 +176,107 @@ async def test_a_relay_without_a_right_takes_one_turn_during_the_grace(sqlite_si
             await publish(app, ["b", "log"], [0], key)
             await eventually(lambda count=count: app.snapshot().components[0].gauges["held"] == 2 * count)
     assert len(turns) == 1
+
+
+async def test_other_names_pass_when_the_grace_ends(sqlite_site, monkeypatch):
+    """No retry and no regular look comes in time."""
+    go_through = held.Held._go_through
+
+    async def never_busy(self):
+        await go_through(self)
+        return False
+
+    monkeypatch.setattr(held.Held, "_go_through", never_busy)
+    monkeypatch.setattr(held, "GRACE", 1.0)
+    monkeypatch.setattr(relay, "LOOK_EVERY", 6000)
+    login = Login(got := [], placed=no_right)
+    async with sqlite_site.app(login, backoff=Backoff(first=6000, max=6000)).running() as app:
+        await publish(app, ["placed", "ship"], [0], "x")
+        await eventually(lambda: got == [("x", "ship", 0)])
+
+
+@pytest.fixture
+def handed_over(monkeypatch):
+    """The rows that relays have moved to held queues."""
+    moved, hand_over = [], Sharing.hand_over
+
+    async def recording(self, rows):
+        await hand_over(self, rows)
+        moved.extend(row for row, queue in rows if queue != self.target_queue(queue))
+
+    monkeypatch.setattr(Sharing, "hand_over", recording)
+    return moved
+
+
+async def test_a_key_regains_its_order_while_an_accepted_name_still_has_held_rows(site, handed_over, monkeypatch):
+    gate, accept = asyncio.Event(), LoginConnection.publish
+
+    async def slow_after_the_first(self, messages):
+        if got and messages[0].name == "placed":
+            await gate.wait()
+        return await accept(self, messages)
+
+    monkeypatch.setattr(LoginConnection, "publish", slow_after_the_first)
+    login = Login(got := [], placed=lambda: Unroutable("nobody reads it"))
+    async with site.app(login).running() as app:
+        sent = await publish(app, ["placed"], keys="x")
+        await eventually(lambda: "2 messages wait" in problem(app))
+        login.refuses.clear()
+        await eventually(lambda: got and app.snapshot().components[0].gauges["held"] == 1)
+        sent += await publish(app, ["placed", "ship"], [2, 3], "x")
+        await eventually(lambda: len(handed_over) + len(got) == len(sent) + 1)
+        gate.set()
+        await eventually(lambda: len(got) == len(sent))
+    assert got == sent
+
+
+async def test_a_key_regains_its_order_when_another_relay_sends_the_held_rows(sqlite_site, handed_over, monkeypatch):
+    async def turn_of_another(*arguments):
+        return False
+
+    login = Login(got := [], placed=lambda: Unroutable("nobody reads it"))
+    async with sqlite_site.app(login).running() as app:
+        with monkeypatch.context() as patch:
+            patch.setattr(held.Held, "_in_turn", turn_of_another)
+            sent = await publish(app, ["placed"], keys="x")
+            await eventually(lambda: app.snapshot().components[0].gauges["held"] == 2)
+            login.refuses.clear()
+            registry = RelayStore.of(app.connection("db")).relays()
+            _, queues = await registry.look("outbox.default")
+            rows = await registry.held().listed([queues[0].rpartition(".")[0]])
+            await registry.held().remove([rows[0][0]])
+            await eventually(lambda: app.snapshot().components[0].gauges["held"] == 1)
+            sent += await publish(app, ["ship"], [2], "x")
+            await eventually(lambda: len(handed_over) + len(got) == len(sent))
+        await eventually(lambda: len(got) == 2)
+    assert got == sent[1:]
+
+
+@pytest.mark.parametrize("loses_right", [False, True])
+async def test_held_names_share_a_call_once_each_is_accepted(sqlite_site, loses_right, monkeypatch):
+    """A call for each row could not keep up with a busy key. A shared call that fails blames no other name."""
+    calls, send = [], relay.Relay._send
+
+    async def failing_as_a_whole(self, rows):
+        calls.append(len(rows))
+        if loses_right and len(got) == 2:
+            login.refuses["placed"] = no_right
+            if "placed" in map(name_of, rows):
+                return [no_right() for _ in rows]
+        return await send(self, rows)
+
+    async with sqlite_site.app(Login([], placed=no_right, ship=no_right)).running() as app:
+        sent = await publish(app, ["placed", "ship"], range(10), "x")
+        await eventually(lambda: app.snapshot().components[0].gauges["held"] == len(sent))
+    monkeypatch.setattr(relay.Relay, "_send", failing_as_a_whole)
+    login = Login(got := [])
+    expected = sent
+    if loses_right:
+        expected = [sent[0], *sent[1::2]]
+    async with sqlite_site.app(login).running():
+        await eventually(lambda: len(got) == len(expected))
+    assert got == expected
+    assert calls[:3] == [1, 1, 18]
 
 
 async def test_an_outage_keeps_the_order_across_names(site):
