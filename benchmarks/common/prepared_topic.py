@@ -4,6 +4,7 @@ broker's own."""
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -38,6 +39,7 @@ class PreparedConsumer(GroupConsumer):
         self.partitions, self._take = partitions, take
         self.calls = self.commits = 0
         self._interrupted = asyncio.Event()
+        self.assignment_asked_at = time.monotonic()
 
     async def getmany(
         self, *partitions: TopicPartition, timeout_ms: int = 0, max_records: int | None = None
