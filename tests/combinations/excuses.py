@@ -158,24 +158,25 @@ def _outlasts_a_rebalance(case, ledger, call, other):
     return any(one.place < other.place for one in changes)
 
 
+def _just_unblocked(ledger, item, entry):
+    """Return the replicas whose block began after the item's publish, and ended in the second before `entry`."""
+    published = ledger.by_item("publishing").get(item, [entry])[0]
+    blocks = zip(ledger.of("blocked"), ledger.of("unblocked"), strict=False)
+    return {start.replica for start, end in blocks if published.place < start.place and 0 <= entry.time - end.time < 1}
+
+
 def _waited_through_a_block(case, ledger, item, call):
     """Return whether a blocked process may have had the message at work, but before the handler's first line."""
     if case.pace != "slow" or (case.inbox, case.transaction, case.layers, case.limit) == ("none",) * 4:
         return False
-    published = ledger.by_item("publishing").get(item, [call])[0]
-    for start, end in zip(ledger.of("blocked"), ledger.of("unblocked"), strict=False):
-        if start.replica == call.replica and published.place < start.place and 0 <= call.time - end.time < 1:
-            return True
-    return False
+    return call.replica in _just_unblocked(ledger, item, call)
 
 
 def _was_sent_through_a_block(case, ledger, item, run):
     """Return whether this may be the copy of a blocked relay, whose publish was under way."""
     if case.pace != "slow" or not case.relayed:
         return False
-    published = ledger.by_item("publishing").get(item, [run])[0]
-    blocks = zip(ledger.of("blocked"), ledger.of("unblocked"), strict=False)
-    return any(published.place < start.place and 0 <= run.time - end.time < 1 for start, end in blocks)
+    return bool(_just_unblocked(ledger, item, run))
 
 
 def outlasted(case, ledger, call, other):
