@@ -1,7 +1,7 @@
 """Explains the queues in which an outbox keeps messages for one target, for the command line and the dashboard.
 
-They may have no group, like a misspelt name. But their messages are committed, so nobody should discard them.
-`streamfw.outbox.sharing` makes their names.
+Such a queue may have no group, and then looks like a misspelt name. But the queue holds committed messages, which
+nobody should discard. `streamfw.outbox.sharing` names these queues.
 """
 
 from __future__ import annotations

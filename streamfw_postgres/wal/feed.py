@@ -177,7 +177,7 @@ class Feed:
 
     @property
     def needs_the_slot(self) -> bool:
-        """Whether the subscriber has an order or a limit, which holds only while no other process reads the slot."""
+        """Whether the subscriber has an order or a limit. Both need this process to be the slot's only reader."""
         return self._order is not None or self._subscription.permits is not None
 
     def suspend(self) -> None:
