@@ -119,6 +119,7 @@ class Settler:
             began = clock()
             if not await self._settle(source, group, not_acked):
                 return
+            del group  # an idle subscriber keeps no body in memory
             now = clock()
             rest_until = now + min(MOST_PACE, PACE * (now - began))
 

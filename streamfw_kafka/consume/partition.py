@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from aiokafka import TopicPartition
@@ -183,14 +183,23 @@ class OwnedPartition:
         return f"Part({self.tp.topic}-{self.tp.partition}, epoch {self.epoch}, from {self.start})"
 
 
-class KafkaDelivery(Delivery, gc=False, kw_only=True):
+class KafkaDelivery(Delivery, gc=False):
     """A record as a delivery. The key's text, the message id and the time are computed when they are first used,
     because together they would cost as much as everything else.
 
     - `raw_key`, `published`: the record's key and time (milliseconds since 1970).
     - `identity`: the message id, once it is known.
+
+    The inherited fields are repeated to make them positional, which is cheaper than keywords.
     """
 
+    name: str
+    body: Any
+    raw_headers: Any
+    lane: Hashable | None
+    bundle: Hashable | None
+    may_ask: bool
+    may_expire: bool
     offset: int
     raw_key: bytes | None
     published: int
@@ -247,83 +256,31 @@ class KafkaDelivery(Delivery, gc=False, kw_only=True):
 def maker_of(order: str | None, bundled: bool) -> Maker:
     """Return the function that makes deliveries from records, for this order, and bundled by partition or not.
 
-    Each function is a single comprehension, because this cost occurs for every message. The deliveries keep no
+    It is a single comprehension, because this cost occurs for every message. The deliveries keep no
     reference to the records: the garbage collector tracks records but not deliveries, and keeping a thousand of them
     cost 0.25 us each.
     """
+    by_key = order == "key"  # the raw key, which needs no decoding
 
-    def plain(part: OwnedPartition, records: Iterable[Any]) -> list[KafkaDelivery]:
+    def make(part: OwnedPartition, records: Iterable[Any]) -> list[KafkaDelivery]:
         name = part.tp.topic
+        lane = part.tp if order == "partition" else None
+        bundle = part.tp if bundled else None
         return [
             KafkaDelivery(
-                name=name,
-                body=TOMBSTONE if (value := r.value) is None else value,
-                raw_headers=(pairs := r.headers) or NO_HEADERS,
-                may_ask=(ONLY_FOR in (names := dict(pairs)) and part.meet_letter()) or REPLY_TO in names
-                if pairs
-                else False,
-                may_expire=EXPIRES in names if pairs else False,
-                offset=r.offset,
-                raw_key=r.key,
-                published=r.timestamp,
-                part=part,
+                name,
+                TOMBSTONE if (value := r.value) is None else value,
+                (pairs := r.headers) or NO_HEADERS,
+                r.key if by_key else lane,
+                bundle,
+                ((ONLY_FOR in (names := dict(pairs)) and part.meet_letter()) or REPLY_TO in names) if pairs else False,
+                EXPIRES in names if pairs else False,
+                r.offset,
+                r.key,
+                r.timestamp,
+                part,
             )
             for r in records
         ]
 
-    def by_key(part: OwnedPartition, records: Iterable[Any]) -> list[KafkaDelivery]:
-        name = part.tp.topic  # the raw key, which needs no decoding
-        return [
-            KafkaDelivery(
-                name=name,
-                body=TOMBSTONE if (value := r.value) is None else value,
-                raw_headers=(pairs := r.headers) or NO_HEADERS,
-                may_ask=(ONLY_FOR in (names := dict(pairs)) and part.meet_letter()) or REPLY_TO in names
-                if pairs
-                else False,
-                may_expire=EXPIRES in names if pairs else False,
-                lane=(key := r.key),
-                offset=r.offset,
-                raw_key=key,
-                published=r.timestamp,
-                part=part,
-            )
-            for r in records
-        ]
-
-    def bundles(part: OwnedPartition, records: Iterable[Any]) -> list[KafkaDelivery]:
-        name = part.tp.topic
-        return [
-            KafkaDelivery(
-                name=name,
-                body=TOMBSTONE if (value := r.value) is None else value,
-                raw_headers=(pairs := r.headers) or NO_HEADERS,
-                may_ask=(ONLY_FOR in (names := dict(pairs)) and part.meet_letter()) or REPLY_TO in names
-                if pairs
-                else False,
-                may_expire=EXPIRES in names if pairs else False,
-                bundle=part.tp,
-                offset=r.offset,
-                raw_key=r.key,
-                published=r.timestamp,
-                part=part,
-            )
-            for r in records
-        ]
-
-    def by_partition(part: OwnedPartition, records: Iterable[Any]) -> list[KafkaDelivery]:
-        found = plain(part, records)
-        for delivery in found:
-            delivery.lane = part.tp
-        return found
-
-    def bundled_in_order(part: OwnedPartition, records: Iterable[Any]) -> list[KafkaDelivery]:
-        found = makers[order](part, records)
-        for delivery in found:
-            delivery.bundle = part.tp
-        return found
-
-    makers: dict[str | None, Maker] = {None: plain, "key": by_key, "partition": by_partition}
-    if not bundled:
-        return makers[order]
-    return bundles if order is None else bundled_in_order
+    return make

@@ -12,12 +12,10 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from itertools import islice
-from typing import Any, TypeAlias
+from typing import Any
 
 import aiokafka
 from aiokafka import AIOKafkaConsumer, TopicPartition
-from aiokafka.consumer.fetcher import FetchResult
 from aiokafka.coordinator.assignors.range import RangePartitionAssignor
 from aiokafka.coordinator.assignors.roundrobin import RoundRobinPartitionAssignor
 from aiokafka.coordinator.assignors.sticky.sticky_assignor import StickyPartitionAssignor
@@ -27,6 +25,7 @@ from aiokafka.protocol.metadata import MetadataRequest
 from aiokafka.structs import OffsetAndMetadata
 
 from .assignor import RetryAwareAssignor
+from .buffers import Buffers, Make
 from .clients import throttled
 from .committed_offsets import RETRY_PAUSE, StableOffsetFetchRequest, offsets_in
 
@@ -67,40 +66,6 @@ def fresh_assignor(retry_name: str | None = None) -> type[StickyPartitionAssigno
     consumers of one process would overwrite each other's."""
     state = {"member_assignment": None, "generation": NO_GENERATION, "retry_name": retry_name}
     return type("Sticky", (RetryAwareAssignor,), state)
-
-
-Make: TypeAlias = Callable[[TopicPartition, Iterable[Any]], "list[Any]"]
-
-
-class _Buffers(dict[TopicPartition, Any]):
-    """The fetched records of a consumer by partition. Converts them with `GroupConsumer.make`.
-
-    aiokafka builds a `ConsumerRecord` for each record in Python. That costs 0.55 us, as much as parsing. The parser's
-    own records have the same attributes except ``topic`` and ``partition``, and a list of headers.
-    """
-
-    def __init__(self, consumer: GroupConsumer) -> None:
-        self._consumer = consumer
-
-    def __setitem__(self, tp: TopicPartition, fetched: Any) -> None:
-        if type(fetched) is FetchResult:  # otherwise it is an error
-            fetched._partition_records._consumer_record = _as_it_is
-            fetched.getall = partial(self._take, tp, fetched)
-        super().__setitem__(tp, fetched)
-
-    def _take(self, tp: TopicPartition, fetched: Any, most: int | None = None) -> list[Any]:
-        """Replace `FetchResult.getall`: take all records at once."""
-        if not fetched.check_assignment(tp) or not fetched.has_more():
-            return []
-        found = self._consumer.make(tp, islice(fetched._partition_records._records_iterator, most))
-        fetched._update_position()
-        if most is None or len(found) < most:
-            fetched._partition_records = None
-        return found
-
-
-def _as_it_is(tp: TopicPartition, record: Any) -> Any:
-    return record
 
 
 class _AskingOnly:
@@ -154,11 +119,12 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         """Called with the monotonic time at which an accepted heartbeat was sent."""
         self.make: Make = lambda tp, records: [*records]
         """What ``getmany`` returns in the place of a partition's records."""
+        self._buffers = Buffers(lambda tp, records: self.make(tp, records))
 
     async def start(self) -> None:
         """See `AIOKafkaConsumer.start`."""
         await super().start()
-        self._fetcher._records = _Buffers(self)  # nothing is subscribed to yet, so nothing is buffered
+        self._fetcher._records = self._buffers  # nothing is subscribed to yet, so nothing is buffered
         self._count_heartbeats()
         if self._group_id is not None:
             self._offer_other_assignors()
@@ -366,14 +332,11 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         return self._fetcher is not None and tp in self._fetcher._records
 
     def take_raised(self) -> list[TopicPartition]:
-        """Remove and return the partitions whose records raised an error in ``getmany``. aiokafka does not say which
-        they are, but the generator that reads their records has ended. They are fetched again."""
-        fetcher = self._fetcher
-        buffer = {} if fetcher is None else fetcher._records
-        found = [tp for tp, result in buffer.items() if _has_raised(getattr(result, "_partition_records", None))]
+        """Remove and return the partitions whose records raised an error in ``getmany``. They are fetched again."""
+        found = self._buffers.raised()
         for tp in found:
-            del buffer[tp]
-            fetcher._notify(fetcher._wait_consume_future)
+            del self._buffers[tp]
+            self._fetcher._notify(self._fetcher._wait_consume_future)
         return found
 
     async def end(self, seconds: float) -> None:
@@ -420,11 +383,6 @@ def _tasks_of(part: Any) -> Sequence[asyncio.Task[Any]]:
     # A fetcher's open requests.
     found += getattr(part, "_pending_tasks", ())
     return [task for task in found if isinstance(task, asyncio.Task) and not task.done()]
-
-
-def _has_raised(records: Any) -> bool:
-    iterator = None if records is None else records._records_iterator
-    return iterator is not None and iterator.gi_frame is None
 
 
 VERSION: str = aiokafka.__version__

@@ -68,7 +68,11 @@ NAMES: dict[str, tuple[Any, str]] = {
     "_partition_records": (fetcher.FetchResult.__init__, "self._partition_records = "),
     "_pending_tasks": (fetcher.Fetcher.__init__, "self._pending_tasks = "),
     "_pos": (_DefaultRecordBatchPy.__init__, "self._pos = "),
-    "_records_iterator": (fetcher.PartitionRecords.__init__, "self._records_iterator = "),
+    "_aborted_producers": (fetcher.PartitionRecords.__init__, "self._aborted_producers = "),
+    "_check_crcs": (fetcher.PartitionRecords.__init__, "self._check_crcs = "),
+    "_consume_aborted_up_to": (fetcher.PartitionRecords, "def _consume_aborted_up_to(self, batch_offset)"),
+    "_contains_abort_marker": (fetcher.PartitionRecords, "def _contains_abort_marker(self, next_batch)"),
+    "_isolation_level": (fetcher.PartitionRecords.__init__, "self._isolation_level = "),
     "_send_req": (Coordinator, "async def _send_req(self, request)"),
     "_sender": (AIOKafkaProducer.__init__, "self._sender = "),
     "_transaction_waiter": (TransactionManager.__init__, "self._transaction_waiter = "),
@@ -210,7 +214,7 @@ def test_what_is_drained_is_returned_without_a_suspension() -> None:
 
 
 def test_what_is_fetched_is_asked_for_its_records_as_we_answer() -> None:
-    """`_Buffers`: what `FetchResult.getall` does besides, it does as well; and nobody else reads a record."""
+    """`Buffers`: what `FetchResult.getall` does besides, it does as well; and nobody else reads a record."""
     assert "self._records[tp] = FetchResult(" in text_of(fetcher.Fetcher._proc_fetch_request)
     assert one_behind_another(
         text_of(fetcher.FetchResult.getall),
@@ -218,7 +222,7 @@ def test_what_is_fetched_is_asked_for_its_records_as_we_answer() -> None:
         "for msg in self._partition_records:", "self._update_position()", "break",
         "else:", "self._update_position()", "self._partition_records = None", "return ret_list",
     )  # fmt: skip
-    assert "next(self._records_iterator)" in text_of(fetcher.PartitionRecords.__next__)
+    assert one_behind_another(text_of(fetcher.Fetcher.fetched_records), "getall(", "has_more():", "del self._records")
     assert one_behind_another(
         text_of(fetcher.PartitionRecords._unpack_records),
         "consumer_record = self._consumer_record(tp, record)", "self.next_fetch_offset = record.offset + 1",

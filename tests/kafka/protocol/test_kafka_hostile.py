@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import struct
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
-from aiokafka.consumer import fetcher
 from aiokafka.errors import CorruptRecordException
 
 from streamfw import subscriber
 from streamfw.message import ORIGIN, ORIGIN_GROUP, TOMBSTONE, Headers, Outgoing
 from streamfw_kafka.connection import KafkaConnection
+from streamfw_kafka.protocol import buffers
 from streamfw_kafka.protocol.records import MESSAGE_ID
 from tests.brokers.cli_kit import Run, commands_on
 from tests.helpers import eventually
@@ -174,15 +175,18 @@ async def test_a_damaged_record_stops_its_partition_alone_and_a_seek_steps_over_
 
 async def test_damage_that_was_on_the_way_is_read_again(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
     name = await filled(kafka, 3000)
-    fetched = fetcher.PartitionRecords._unpack_records
+    batches = buffers._batches
     faults = [700, 30, 3, 0]  # records that are read before it
 
-    def sometimes(self: Any) -> Iterator[Any]:
-        good = faults.pop(0) if faults else -1
-        for count, record in enumerate(fetched(self)):
-            if count == good:
+    def sometimes(tp: Any, response: Any) -> Iterator[Iterator[Any]]:
+        good, counts = faults.pop(0) if faults else -1, itertools.count()
+
+        def checked(record: Any) -> Any:
+            if next(counts) == good:
                 raise CorruptRecordException("noise")
-            yield record
+            return record
+
+        return (map(checked, batch) for batch in batches(tp, response))
 
     handled: list[int] = []
 
@@ -190,7 +194,7 @@ async def test_damage_that_was_on_the_way_is_read_again(kafka: Kafka, monkeypatc
     async def handle(number: int) -> None:
         handled.append(number)
 
-    monkeypatch.setattr(fetcher.PartitionRecords, "_unpack_records", sometimes)
+    monkeypatch.setattr(buffers, "_batches", sometimes)
     app = app_of(kafka, handle, name=new_name("group"))
     async with app.running():
         await eventually(lambda: len(handled) >= 3000)

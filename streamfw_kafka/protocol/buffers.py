@@ -1,0 +1,82 @@
+"""Takes fetched records out of aiokafka's buffers, batch by batch.
+
+aiokafka passes each record through a generator, and builds a `ConsumerRecord` for it in Python. That costs five times
+as much as parsing. The parser's own records have the same attributes except ``topic`` and ``partition``, and a list of
+headers. `test_kafka_buffers.py` compares what is read here with what aiokafka reads.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from itertools import chain, islice
+from typing import Any, TypeAlias
+
+from aiokafka import TopicPartition
+from aiokafka.consumer.fetcher import READ_COMMITTED, FetchResult
+from aiokafka.errors import CorruptRecordException
+
+__all__ = ["Buffers", "Make"]
+
+Make: TypeAlias = Callable[[TopicPartition, Iterable[Any]], "list[Any]"]
+"""Converts each record of a partition to something with its ``offset``."""
+
+
+class Buffers(dict[TopicPartition, Any]):
+    """The fetched records of a consumer by partition."""
+
+    def __init__(self, make: Make) -> None:
+        self._make = make
+
+    def __setitem__(self, tp: TopicPartition, fetched: Any) -> None:
+        if type(fetched) is FetchResult:  # otherwise it is an error
+            records = chain.from_iterable(_batches(tp, fetched._partition_records))
+            fetched.getall = partial(self._take, tp, fetched, records)
+        super().__setitem__(tp, fetched)
+
+    def raised(self) -> list[TopicPartition]:
+        """Return the partitions whose records have raised an error. aiokafka removes other ended buffers at once."""
+        return [tp for tp, fetched in self.items() if type(fetched) is FetchResult and not fetched.has_more()]
+
+    def _take(self, tp: TopicPartition, fetched: Any, records: Iterator[Any], most: int | None = None) -> list[Any]:
+        """Replace `FetchResult.getall`: take all records at once."""
+        if not fetched.has_more() or not fetched.check_assignment(tp):
+            return []
+        try:
+            found = self._make(tp, islice(records, most))
+        except BaseException:
+            fetched._partition_records = None  # or the next call would go on behind the lost records
+            raise
+        may_have_more = len(found) == most
+        if may_have_more:
+            fetched._partition_records.next_fetch_offset = found[-1].offset + 1
+        fetched._update_position()
+        if not may_have_more:
+            fetched._partition_records = None
+        return found
+
+
+def _batches(tp: TopicPartition, response: Any) -> Iterator[Iterable[Any]]:
+    """Yield the records of each batch that may be read. The position of `response` moves behind finished batches."""
+    batches = response._records
+    while batches.has_next():
+        batch = batches.next_batch()
+        if response._check_crcs and not batch.validate_crc():
+            raise CorruptRecordException(f"Invalid CRC - {tp}")
+        old_format = batch.producer_id is None
+        aborted = not old_format and response._isolation_level == READ_COMMITTED and _is_aborted(batch, response)
+        if not (aborted or batch.is_control_batch):
+            first = response.next_fetch_offset
+            if old_format or batch.base_offset < first:
+                yield (record for record in batch if record.offset >= first)
+            else:
+                yield batch
+        response.next_fetch_offset = batch.next_offset
+
+
+def _is_aborted(batch: Any, response: Any) -> bool:
+    """Follow the aborted transactions up to this batch, and return whether it belongs to one."""
+    response._consume_aborted_up_to(batch.base_offset)
+    if batch.is_control_batch and response._contains_abort_marker(batch):
+        response._aborted_producers.discard(batch.producer_id)
+    return bool(batch.is_transactional) and batch.producer_id in response._aborted_producers

@@ -1,0 +1,117 @@
+"""`Buffers` reads the same records as aiokafka, without a Python call for each."""
+
+from __future__ import annotations
+
+import struct
+import sys
+from typing import Any
+
+import pytest
+from aiokafka import TopicPartition
+from aiokafka.consumer.fetcher import FetchResult, PartitionRecords
+from aiokafka.consumer.subscription_state import Assignment
+from aiokafka.errors import CorruptRecordException
+from aiokafka.record.default_records import DefaultRecordBatchBuilder
+from aiokafka.record.memory_records import MemoryRecords
+from aiokafka.record.util import calc_crc32c
+from hypothesis import given
+from hypothesis import strategies as st
+
+from streamfw_kafka.consume.partition import OwnedPartition, maker_of
+from streamfw_kafka.protocol.buffers import Buffers, Make
+
+TP = TopicPartition("orders", 0)
+CONTROL = 0x20
+
+
+def batch(base: int, deltas: list[int], producer: int = -1, marker: int | None = None, cut: int = 0) -> bytes:
+    """`marker`: 0 aborts, and 1 commits. `cut`: records that compaction has removed from the end."""
+    builder = DefaultRecordBatchBuilder(2, 0, producer >= 0, producer, 0, 0, 1 << 20)
+    for delta in deltas:
+        builder.append(delta, 1, b"key" if marker is None else struct.pack(">hh", 0, marker), b"value", [])
+    raw = bytearray(builder.build())
+    struct.pack_into(">q", raw, 0, base)
+    struct.pack_into(">i", raw, 23, deltas[-1] + cut)
+    if marker is not None:
+        raw[22] |= CONTROL
+    struct.pack_into(">I", raw, 17, calc_crc32c(bytes(raw[21:])))
+    return bytes(raw)
+
+
+def fetched(
+    log: bytes, make: Make | None, start: int = 0, aborted: list[tuple[int, int]] | None = None, isolation: int = 1
+) -> tuple[Any, Any]:
+    """Return a response and the state of its partition. Without `make`, it is aiokafka's own."""
+    assignment = Assignment([TP])
+    assignment.state_value(TP).seek(start)
+    records = PartitionRecords(TP, MemoryRecords(log), aborted, start, None, None, True, isolation)
+    result = FetchResult(TP, assignment=assignment, partition_records=records, backoff=0)
+    if make is not None:
+        Buffers(make)[TP] = result
+    return result, assignment.state_value(TP)
+
+
+def as_list(tp: TopicPartition, records: Any) -> list[Any]:
+    return list(records)
+
+
+@given(
+    steps=st.lists(
+        st.tuples(
+            st.sampled_from([-1, 1, 2]), st.sampled_from([None, None, 0, 1]),
+            st.sets(st.integers(0, 5), min_size=1).map(sorted), st.integers(0, 1),
+        ),
+        max_size=10,
+    ),
+    start=st.integers(0, 5), most=st.none() | st.integers(1, 7), isolation=st.integers(0, 1),
+)  # fmt: skip
+async def test_records_and_positions_are_those_of_aiokafka(
+    steps: list[tuple[int, int | None, list[int], int]], start: int, most: int | None, isolation: int
+) -> None:
+    log, end, begun, aborted = batch(0, [0, 1, 3, 5]), 6, {}, []
+    for producer, marker, deltas, cut in steps:
+        if marker is None or producer < 0:
+            begun.setdefault(producer, end)
+            log += batch(end, deltas, producer, cut=cut)
+            end += deltas[-1] + cut + 1
+            continue
+        log += batch(end, [0], producer, marker)
+        end += 1
+        if (first := begun.pop(producer, None)) is not None and marker == 0:
+            aborted.append((producer, first))
+
+    def read(make: Make | None) -> list[object]:
+        (result, state), seen = fetched(log, make, start, aborted, isolation), []
+        while result.has_more():
+            seen.append(([record.offset for record in result.getall(most)], state.position))
+        return seen
+
+    assert read(as_list) == read(None)
+
+
+async def test_nothing_is_read_behind_damage() -> None:
+    damaged = batch(2, [0, 1])[:-1] + b"\7"
+    result, state = fetched(batch(0, [0, 1]) + damaged + batch(4, [0]), None)
+    buffers = Buffers(as_list)
+    buffers[TP] = result
+    assert (len(result.getall(1)), buffers.raised()) == (1, [])
+    with pytest.raises(CorruptRecordException):
+        result.getall(5)
+    assert (buffers.raised(), result.getall(5), state.position) == ([TP], [], 1)
+
+
+async def test_a_record_becomes_a_delivery_without_a_python_call() -> None:
+    make, part = maker_of("key", bundled=True), OwnedPartition(TP, 0, 0, 0)
+
+    def calls(count: int) -> int:
+        result, _ = fetched(batch(0, [*range(count)]), lambda tp, records: make(part, records))
+        events: list[str] = []
+        sys.setprofile(lambda frame, event, argument: events.append(event))
+        try:
+            deliveries = result.getall(500)
+        finally:
+            sys.setprofile(None)
+        assert len(deliveries) == count
+        return events.count("call")
+
+    assert calls(200) == calls(100)
