@@ -38,6 +38,7 @@ from streamfw.store.watch import StatementWatch, ended_within
 from streamfw.unit_of_work import current_unit
 
 from .errors import BUSY, code_of
+from .group_commit import COMMIT, GroupCommit
 from .session import is_file, perform
 from .settings import Settings
 from .worker import Worker
@@ -54,7 +55,6 @@ _ITSELF: Final = (
 )
 _BRIEF: Final = 0.003  # seconds with the lock that leave enough gaps by themselves
 _GAP: Final = 0.11
-_COMMIT: Final = "commit -- streamfw"  # a handler's "commit" must not find it prepared, which skips the authorizer
 _NOT_YOURS: Final = (
     "streamfw ends the transaction of a message: a handler must not use commit(), rollback(), executescript() or "
     "`with connection`; put what may fail inside a savepoint"
@@ -68,6 +68,7 @@ class Turns:
         self.settings, self.writer, self.file = settings, writer, os.path.realpath(settings.path)
         self.current: SqliteTransaction | None = None
         self._lock = asyncio.Lock()
+        self._commits = GroupCommit(writer, self.lock)
         self._since, self._busy = time.time(), 0.0
         self.guarded: sqlite3.Connection | None = None  # in a handler
         self._authorized: sqlite3.Connection | None = None
@@ -94,7 +95,7 @@ class Turns:
         if int(now := time.time()) != int(self._since):
             crowded, self._since, self._busy = self._busy > abs(now - self._since) / 2 > _GAP, now, 0.0
             if crowded:
-                driver.execute(_COMMIT)
+                driver.execute(COMMIT)
                 time.sleep(_GAP)
                 self.writer.insist(driver, "begin immediate")
 
@@ -128,20 +129,8 @@ class Turns:
         self._lock.release()
 
     def write(self, work: Work[T]) -> asyncio.Future[T]:
-        """Queue work for a transaction of its own, while there is no `current` one."""
-
-        def commit() -> T:
-            connection = self.writer.connection
-            self.lock(connection)
-            try:
-                result = perform(work, connection)
-                connection.execute(_COMMIT)
-            except BaseException:
-                connection.rollback()
-                raise
-            return result
-
-        return self.writer.call(commit)
+        """Queue work outside of a handler's transaction, while there is no `current` one."""
+        return self._commits.write(work)
 
 
 class SqliteTransaction:
@@ -286,7 +275,7 @@ class SqliteTransaction:
             driver.execute("release streamfw")
         for work in (*self._owed, *filter(None, [last])):
             perform(work, driver)
-        self._end(driver, _COMMIT)
+        self._end(driver, COMMIT)
         self._driver, self._committed, self._owed = None, True, []
 
     def _roll_back(self) -> None:

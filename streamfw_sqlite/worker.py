@@ -58,8 +58,7 @@ class Worker:
 
     def call(self, function: Callable[[], T], translate: bool = True) -> asyncio.Future[T]:
         """Queue a call. It also runs if the future is cancelled. `translate`: errors of sqlite3 become ours."""
-        if self._closed:
-            raise BrokerClosed(f"the connection to SQLite {self._settings.path} was closed")
+        self.require_open()
         loop = asyncio.get_running_loop()
         if self._ended is None:
             self._ended = loop.create_future()
@@ -67,6 +66,11 @@ class Worker:
         future: asyncio.Future[T] = loop.create_future()
         self._jobs.put(((lambda: self.translating(function)) if translate else function, future))
         return future
+
+    def require_open(self) -> None:
+        """Raise `BrokerClosed` after `close`."""
+        if self._closed:
+            raise BrokerClosed(f"the connection to SQLite {self._settings.path} was closed")
 
     def translating(self, function: Callable[[], T]) -> T:
         """Call a function in this thread. Errors of sqlite3 become ours."""

@@ -28,7 +28,7 @@ from .rows import SqlRow, SqlRows, as_bytes
 
 __all__ = ["OwnRows", "due_rows", "messages_of", "row_from_json", "selected"]
 
-_ROLES = ("message_id", "key", "attempts", "created", "headers", "priority", "leased_until")
+_ROLES = ("message_id", "key", "attempts", "created", "headers", "priority")
 _BEYOND_PLANE = re.compile("[\U00010000-\U0010ffff]")  # which utf8mb3 lacks
 _MANY = 1000  # waiting rows whose keys a claim does not list
 _LOOK_AGAIN = 5.0  # seconds between two looks for rows without an id
@@ -39,7 +39,12 @@ def selected(layout: Layout) -> str:
     payload = layout.sql_of("payload", "''")
     body = f"case when coalesce(length({payload}), 0) <= ? then coalesce({payload}, '') end"
     whole = [layout.columns[name].sql for name in _whole(layout)]
-    return ", ".join([body, *map(layout.sql_of, _ROLES), *whole, layout.id_list])
+    return ", ".join([body, layout.sql_of("leased_until"), *map(layout.sql_of, _roles(layout)), *whole, layout.id_list])
+
+
+def _roles(layout: Layout) -> Sequence[str]:
+    """Return the roles for `_take_roles`, or nothing if the table has none of them."""
+    return () if layout.roles.keys().isdisjoint(_ROLES) else _ROLES
 
 
 def _whole(layout: Layout) -> list[str]:
@@ -63,23 +68,23 @@ def messages_of(layout: Layout, records: Sequence[Record], name: str, claim: Cla
     ids = [record[-1] for record in records] if len(layout.ids) == 1 else list(map(layout.id_of, records))
     rows: list[TableRow] = [
         SqlRow(
-            name=name, body=body if (body := record[0]) is None or type(body) is bytes else as_bytes(body),
-            message_id=f"{table}:{row_id if type(row_id) is int else ','.join(map(_text, layout.parts(row_id)))}",
-            may_ask=False, local_id=True, id=row_id, claim=claim,
+            name, body if (body := record[0]) is None or type(body) is bytes else as_bytes(body),
+            f"{table}:{row_id if type(row_id) is int else ','.join(map(_text, layout.parts(row_id)))}",
+            False, True, row_id, claim,
         )
         for record, row_id in zip(records, ids, strict=True)
     ]  # fmt: skip
-    if not roles.keys().isdisjoint(_ROLES[:-1]):
+    if read := _roles(layout):
         for row, record in zip(rows, records, strict=True):
             _take_roles(layout, row, record)
     if isinstance(layout, OwnLayout) and "payload" not in roles and len(whole := _whole(layout)) == len(layout.body):
         for row, record in zip(rows, records, strict=True):
-            _take_body(layout, row, dict(zip(whole, record[1 + len(_ROLES) :], strict=False)))
+            _take_body(layout, row, dict(zip(whole, record[2 + len(read) :], strict=False)))
     return rows
 
 
 def _take_roles(layout: Layout, row: TableRow, record: Record) -> None:
-    message_id, key, attempts, created, headers, priority = record[1:7]
+    message_id, key, attempts, created, headers, priority = record[2:8]
     if message_id not in (None, ""):
         row.message_id, row.local_id = _text(message_id), False
     if key is not None:
@@ -196,9 +201,8 @@ class OwnRows(SqlRows):
     async def _rows_of(self, session: Session, records: Sequence[Record], claim: Claim) -> list[TableRow]:
         layout, subscription = self.layout, self._subscription
         rows = messages_of(layout, records, subscription.name, claim)
-        until = len(_ROLES)
-        for place in [place for place, record in enumerate(records) if record[until] is not None]:
-            if (layout.roles["leased_until"].time(records[place][until]) or 0) > SECOND:  # it has expired
+        for place in [place for place, record in enumerate(records) if record[1] is not None]:
+            if (layout.roles["leased_until"].time(records[place][1]) or 0) > SECOND:  # it has expired
                 rows[place].recovered = recoveries(rows[place].attempt, subscription.attempts)
         for row in rows if self._ordered else ():
             row.lane = row.key

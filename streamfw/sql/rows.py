@@ -16,6 +16,9 @@ from abc import abstractmethod
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import groupby
+from operator import attrgetter
+from typing import Any
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit import header_column
@@ -32,9 +35,19 @@ from .queues import Queues
 
 __all__ = ["SqlRow", "SqlRows", "as_bytes"]
 
+_FENCES = attrgetter("fences")
 
-class SqlRow(TableRow, gc=False, kw_only=True):
-    """A claimed row."""
+
+class SqlRow(TableRow, gc=False):
+    """A claimed row. These fields are repeated to make them positional, which is cheaper than keywords."""
+
+    name: str
+    body: Any
+    message_id: str
+    may_ask: bool
+    local_id: bool
+    id: RowId
+    claim: Claim
 
     @staticmethod
     def decode_headers(raw: bytes | None) -> Headers:
@@ -227,8 +240,8 @@ class SqlRows(FencedRows):
     def _fenced(self, rows: Sequence[TableRow]) -> Iterator[tuple[str, list[object]]]:
         """Yield conditions, with their values, that together select those of these rows that are still ours."""
         layout, by_fences = self.layout, defaultdict[tuple[int, ...], list[RowId]](list)
-        for row in rows:
-            by_fences[row.fences].append(row.id)
+        for fences, alike in groupby(rows, _FENCES):
+            by_fences[fences] += [row.id for row in alike]
         for fences, ids in by_fences.items():
             fence, marks = "", []
             if fences:

@@ -94,17 +94,18 @@ class StandardRows(SqlRows):
         name, ordered, asking = self._subscription.name, self._ordered, header_column.ASKING
         return [
             SqlRow(
-                name=name, body=body, message_id=message_id, key=key, attempt=attempts + 1, timestamp=created / SECOND,
-                raw_headers=headers, lane=key if ordered else None, may_ask=headers is not None and asking in headers,
-                id=row_id, claim=claim, priority=priority, recovered=recovered, stored_headers=headers,
+                name, body, message_id, headers is not None and asking in headers, False, row_id, claim,
+                key=key, attempt=attempts + 1, timestamp=created / SECOND, raw_headers=headers,
+                lane=key if ordered else None, priority=priority, recovered=recovered, stored_headers=headers,
             )
             for body, message_id, key, attempts, created, headers, priority, recovered, row_id in records
         ]  # fmt: skip
 
     def _fenced(self, rows: Sequence[TableRow]) -> Iterator[tuple[str, list[object]]]:
         """A row lock leaves no token. A unique request that takes over a row changes its `created`."""
-        yield from super()._fenced([row for row in rows if row.fences])
-        for some in chunks([row for row in rows if not row.fences]):
+        locked = [row for row in rows if not row.fences]
+        yield from super()._fenced([row for row in rows if row.fences] if locked else rows)
+        for some in chunks(locked):
             where, ids = self.layout.among([row.id for row in some])
             times = {round(row.timestamp * SECOND) for row in some}
             yield f"{where} and created in ({slots(times)})", [*ids, *times]

@@ -1,0 +1,78 @@
+"""Writes that wait for the writer's thread share one commit, and so one wait for the disk.
+
+No write waits for company, and none is answered before its commit. If a group fails, it is rolled back and each of its
+writes is repeated alone, so an error reaches only the write that has caused it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NoReturn, TypeVar, cast
+
+from streamfw.sql.database import Session, Work
+
+from .session import perform
+from .worker import Worker
+
+__all__ = ["COMMIT", "GroupCommit"]
+
+T = TypeVar("T")
+COMMIT: Final = "commit -- streamfw"  # a handler's "commit" must not find it prepared, which skips the authorizer
+_MOST: Final = 8  # writes per commit, because the first one waits for the others
+
+
+class GroupCommit:
+    """Runs writes in the order of their arrival. `lock` begins a transaction with the write lock."""
+
+    def __init__(self, writer: Worker, lock: Callable[[sqlite3.Connection], None]) -> None:
+        self._writer, self._lock = writer, lock
+        self._waiting: deque[Work[object]] = deque()
+        self._results: deque[object] = deque()  # of committed writes that are not answered yet
+        self._alone = 0  # how many of the waiting writes were in a group that failed
+
+    def write(self, work: Work[T]) -> asyncio.Future[T]:
+        """Queue work, and return its result after the commit. Raises `BrokerClosed`."""
+        self._writer.require_open()
+        self._waiting.append(work)
+        return cast("asyncio.Future[T]", self._writer.call(self._next_result))
+
+    def _next_result(self) -> object:
+        """Answer the oldest write. The thread calls this once for each."""
+        while not self._results:
+            self._commit_next()
+        return self._results.popleft()
+
+    def _commit_next(self) -> None:
+        """Commit the next write and those that arrive meanwhile. Raises only the error of the first."""
+        most = 1 if self._alone else _MOST
+        self._alone = max(0, self._alone - 1)
+        group = [self._waiting.popleft()]
+        connection = self._writer.connection
+        self._lock(connection)
+        results: list[object] = []
+        try:
+            results.append(perform(group[0], connection))
+            while self._waiting and len(group) < most and connection.in_transaction:
+                group.append(self._waiting.popleft())
+                results.append(perform(group[-1], connection))
+            connection.execute(COMMIT)
+        except BaseException as error:
+            if len(results) < len(group):  # work may report a problem only once
+                group[-1] = partial(_fail, error)
+            self._waiting.extendleft(reversed(group[1:]))
+            self._alone += len(group) - 1
+            connection.rollback()
+            if len(group) == 1:
+                raise
+            self._waiting.appendleft(group[0])
+            self._alone += 1
+        else:
+            self._results += results
+
+
+async def _fail(error: BaseException, session: Session) -> NoReturn:
+    raise error
