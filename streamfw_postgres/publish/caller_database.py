@@ -17,7 +17,6 @@ from streamfw_postgres.addresses import address_of_dsn, database_address
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .drivers import Candidate
-from .storing import Fetch
 
 if TYPE_CHECKING:
     from streamfw_postgres.settings import Settings
@@ -28,24 +27,25 @@ _IDENTITY: Final = "select current_database() || ' ' || extract(epoch from pg_po
 _accepted: set[tuple[str, bool, object]] = set()  # a broker's URL, `strict`, and a caller's place or identity
 
 
-async def in_database(candidates: Sequence[Candidate], settings: Settings, strict: bool) -> Fetch:
+async def in_database(candidates: Sequence[Candidate], settings: Settings, strict: bool) -> Candidate:
     """Return the connection to the broker's database, or raise `ValueError`. If the broker cannot be asked, an only
     candidate is trusted, unless `strict`."""
-    for fetch, place in candidates:
-        if (settings.dsn, strict, place) in _accepted:
-            return fetch
+    for candidate in candidates:
+        if (settings.dsn, strict, candidate.place) in _accepted:
+            return candidate
     address = address_of_dsn(settings.dsn)
-    for fetch, place in candidates:
+    for candidate in candidates:
+        place = candidate.place
         if place is not None and same_broker(address, database_address([place[:2]], place[2])):
             _accepted.add((settings.dsn, strict, place))
-            return fetch
+            return candidate
     names = []
-    for fetch, place in candidates:
-        identity = await fetch(_IDENTITY, ())
+    for candidate in candidates:
+        place, identity = candidate.place, await candidate.fetch(_IDENTITY, ())
         key = (settings.dsn, strict, place or identity)
         if key in _accepted or await with_loop(_has(settings, identity, strict or len(candidates) > 1)):
             _accepted.add(key)
-            return fetch
+            return candidate
         names.append(repr(identity.rpartition(" ")[0]) if place is None else database_address([place[:2]], place[2]))
     raise ValueError(
         f"using=: this transaction is in the database {', '.join(names)}, but the message belongs in {address}: name "

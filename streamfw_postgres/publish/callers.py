@@ -20,11 +20,11 @@ from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .caller_database import in_database
-from .drivers import connections_of
+from .drivers import Candidate, connections_of
 from .emit_slots import EmitSlots
 from .emitting import emit
 from .statements import PublishStatements
-from .storing import Fetch, TableStore, TransactionStore, single_values
+from .storing import TableStore, TransactionStore, single_values
 
 if TYPE_CHECKING:
     from streamfw_postgres.settings import Settings
@@ -59,12 +59,20 @@ class CallerTransaction(CallerUnit):
         self._emit_slots = emit_slots
         self.connection, self._sql, self._routes, self._inserts = connection, statements, routes, inserts
         self._candidates, self._settings = connections_of(connection), settings
-        self._chosen: Fetch | None = None
+        self._chosen: Candidate | None = None
 
     async def _fetch(self, sql: str, values: Sequence[object]) -> object:
         if self._chosen is None:
             self._chosen = await in_database(self._candidates, self._settings, self.among_several)
-        return await self._chosen(sql, values)
+        return await self._chosen.fetch(sql, values)
+
+    async def _insert_single(self, values: Sequence[object]) -> bool:
+        """Store one message. Return False if its queue is unknown."""
+        if self._chosen is None:
+            self._chosen = await in_database(self._candidates, self._settings, self.among_several)
+        if self._chosen.execute is None:
+            return bool(await self._chosen.fetch(self._sql.publish_single, values))
+        return await self._chosen.execute(self._sql.insert_single, *values) != "INSERT 0 0"
 
     async def witness(self, messages: Sequence[Outgoing], emitted: bool) -> Committed:
         """See `CallerUnit.witness`. The log has no rows to look for, so the state of the transaction decides."""
@@ -90,7 +98,7 @@ class CallerTransaction(CallerUnit):
     async def _publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         settings, sql = self._settings, self._sql
         try:
-            if (values := single_values(messages, settings.max_body)) and await self._fetch(sql.publish_single, values):
+            if (values := single_values(messages, settings.max_body)) and await self._insert_single(values):
                 return (None,)
             store = TransactionStore(
                 sql, settings.max_body, self._fetch, lambda name: self._fetch(sql.ensure_queue, [name])

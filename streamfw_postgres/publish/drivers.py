@@ -6,7 +6,7 @@ The libraries are recognised by their methods. One is imported only when the cal
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import lru_cache
 from typing import Any, NamedTuple
 
@@ -21,23 +21,27 @@ _PARAMETER = re.compile(r""""[^"]*"|'[^']*'|\$(\d+)""")  # quoted names and lite
 
 
 class Candidate(NamedTuple):
-    """A connection of the caller. `place`: its host, port and database. None if the driver does not tell."""
+    """A connection of the caller. `place`: its host, port and database. None if the driver does not tell.
+
+    `execute` returns the status of a statement, which costs the server less than a row. Only asyncpg has it.
+    """
 
     fetch: Fetch
     place: tuple[str, int, str] | None
+    execute: Callable[..., Awaitable[str]] | None = None
 
 
 def connections_of(using: Any) -> list[Candidate]:
     """Return the connection, or one for each engine of a session. Raises `Unsupported` for an unknown kind, and
     `ValueError` without an open transaction."""
+    if hasattr(using, "is_in_transaction"):  # asyncpg comes first, because a missing name is slow on its pool's proxy
+        return [_of_asyncpg(using)]
     return [_candidate(caller) for caller in callers_of(using, ("asyncpg", "psycopg"))]
 
 
 def _candidate(caller: Caller) -> Candidate:
     if caller.bind is not None:
         return _of_sqlalchemy(caller)
-    if hasattr(caller.plain, "is_in_transaction"):  # asyncpg, also from a pool
-        return _of_asyncpg(caller.plain)
     if hasattr(caller.plain, "pgconn"):
         return _of_psycopg(caller.plain)
     kind = type(caller.plain)
@@ -69,7 +73,7 @@ def _of_asyncpg(connection: Any) -> Candidate:
     try:  # asyncpg has no public way to these
         server, database = connection._addr, connection._params.database
         host, port = server.rsplit("/.s.PGSQL.", 1) if isinstance(server, str) else server
-        return Candidate(fetch, (host, int(port), database))
+        return Candidate(fetch, (host, int(port), database), connection.execute)
     except (AttributeError, ValueError):
         return Candidate(fetch, None)
 

@@ -21,15 +21,16 @@ def prepared(message: Outgoing, max_body: int) -> tuple[PublishError | None, byt
     # The usual case, with one check for all its text.
     text = f"{message.name}{message.message_id}{message.key or ''}"
     bare = not (message.delay or message.priority or message.headers.pairs)
-    if bare and text.isascii() and "\0" not in text and len(message.body) <= max_body:
+    plain = text.isascii() and "\0" not in text
+    if bare and plain and len(message.body) <= max_body:
         return None, None
     if len(message.body) > max_body:
         text = f"its body of {len(message.body)} bytes is larger than max_body={max_body}"
         return TooLarge(text, name=message.name, message_id=message.message_id), None
+    wrong = ""
+    if not plain:
+        wrong = text_mistake(message.name) or text_mistake(message.message_id) or text_mistake(message.key or "")
     try:
-        wrong = text_mistake(message.name) or text_mistake(message.message_id)
-        if not wrong and message.key is not None:
-            wrong = text_mistake(message.key)
         encoded = headers.encode(message.headers)
     except UnicodeEncodeError:
         wrong = "a header's name has lone surrogates, which are no text"

@@ -286,7 +286,7 @@ class PostgresPublisher:
                 stored = await self._role.count(self._sql.publish_one, first, *columns(items))
             else:
                 stored = await self._role.count(
-                    self._sql.publish_single, one.message_id, one.key, headers, one.body, first
+                    self._sql.insert_single, one.message_id, one.key, headers, one.body, first
                 )
                 key = one.key
             if not stored:

@@ -37,7 +37,7 @@ select id, coalesce(nullif(priority, 0), usual_priority), message_id, key, heade
 _SINGLE = """
 insert into {schema}.message (consumer, priority, message_id, key, headers, body, wakes, wakes_owner)
 select c.id, c.usual_priority, $1::text, $2::text, $3::bytea, $4::bytea, {wakes}
-from {schema}.consumer c where c.queue = $5::text returning true"""
+from {schema}.consumer c where c.queue = $5::text"""
 
 # $12: whether it is kept for later groups. No row: it is not, and there is no group.
 _UNIQUE = """
@@ -59,9 +59,10 @@ class PublishStatements:
         self.publish_in_transaction = many("clock_timestamp()")
         self.publish_unkept = many("clock_timestamp()", " and c.grp <> ''")
         self.publish_one = placed(_ONE_QUEUE, schema)
-        self.publish_single = placed(
+        self.insert_single = placed(
             _SINGLE.replace("{wakes}", "{schema}.must_wake(c.id), true" if wakes else "null, null"), schema
         )
+        self.publish_single = f"{self.insert_single} returning true"  # for drivers without a status
         self.publish_unique = placed(_UNIQUE, schema)
         self.ensure_queue = placed("select {schema}.ensure_queue($1)", schema)
 

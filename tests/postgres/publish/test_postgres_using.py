@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
+from types import FrameType
 from typing import Any
 
 import asyncpg
@@ -188,3 +190,25 @@ async def test_to_another_broker_through_the_outbox(url: str) -> None:
         await eventually(lambda: seen == [2])
         await asyncio.sleep(0.1)
         assert seen == [2]
+
+
+async def test_a_message_for_the_outbox_costs_one_statement_without_rows_and_few_calls(url: str) -> None:
+    app = App(brokers={"default": url, "events": "memory://"}, outbox=Outbox(relay=False))
+    calls: list[str] = []
+    statements: list[str] = []
+
+    def note(frame: FrameType, event: str, argument: object) -> None:
+        if event == "call" and frame.f_globals.get("__name__", "").startswith("streamfw"):
+            calls.append(frame.f_code.co_qualname)
+
+    async with of_pool(url) as connection:
+        await app.publish("sold", 1, broker="events", using=connection)  # it registers the queue
+        with connection.query_logger(lambda logged: statements.append(logged.query)):
+            sys.setprofile(note)
+            try:
+                await app.publish("sold", 2, broker="events", using=connection)
+            finally:
+                sys.setprofile(None)
+        assert await connection.fetchval("select count(*) from streamfw.message") == 2
+    assert len(statements) == 1 and "returning" not in statements[0]
+    assert len(set(calls)) <= 35, calls
