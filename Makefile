@@ -81,8 +81,9 @@ lint: .venv/.test
 	.venv/bin/mypy
 	.venv/bin/pyright
 
+# On conda-forge's RabbitMQ and MySQL, if micromamba can install them.
 bench: .venv/.bench
-	$(PY) -m benchmarks $(ARGS)
+	$(if $(filter-out render,$(or $(ARGS),all)),scripts/newest-servers with) $(PY) -m benchmarks $(ARGS)
 
 # Renders the pages that come from the code, and builds the manual into site/. `make bench ARGS=render` renders the benchmarks.
 docs: .venv/.docs

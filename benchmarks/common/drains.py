@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 
 from benchmarks.common.source_loop import SOURCE, drain_source, flushed, open_source
@@ -97,19 +97,25 @@ def pair(work: str, backlog: Backlog, shape: Shape, loop: str, rows: int, *goals
     return [hand, drain(f"{work}: {OURS}", ours, loop, rows, *(goals or [against(hand.name)]))]
 
 
-def grid(backlog: Backlog, loop: str, rows: int) -> Iterator[Case]:
-    """Yield the three ways for each shape. The last case is the service with eight workers and single messages."""
+def grid(
+    backlog: Backlog, loop: str, rows: int, at_least: float | None = None, sources: Sequence[Shape] = GRID
+) -> Iterator[Case]:
+    """Yield the loop and the service for each shape, and our source alone for `sources`. `at_least` is the goal of the
+    service against the loop. The last case is the service with eight workers and single messages."""
     for shape in sorted(GRID, key=lambda shape: shape.batch is None):
-        hand, ours = pair(str(shape), backlog, shape, loop, rows)
-        yield from (hand, drain(f"{shape}: {SOURCE}", partial(backlog.by_the_source, shape), loop, rows), ours)
+        hand, ours = pair(str(shape), backlog, shape, loop, rows, against(f"{shape}: {HAND}", at_least))
+        yield hand
+        if shape in sources:
+            yield drain(f"{shape}: {SOURCE}", partial(backlog.by_the_source, shape), loop, rows)
+        yield ours
 
 
 def section(run: Run) -> str:
     """Return the grid, and a table of the other cases."""
-    rows, shown = [], set()
+    rows, shown, cases = [], set(), {case.name: case for case in run.cases}
     for shape in GRID:
-        hand, source, ours = (run.case(f"{shape}: {who}") for who in (HAND, SOURCE, OURS))
-        shown |= {hand.name, source.name, ours.name}
-        rates = {HAND: rate(hand), SOURCE: rate(source), OURS: rate(ours)}
+        hand, source, ours = cases[f"{shape}: {HAND}"], cases.get(f"{shape}: {SOURCE}"), cases[f"{shape}: {OURS}"]
+        shown |= {hand.name, f"{shape}: {SOURCE}", ours.name}
+        rates = {HAND: rate(hand), SOURCE: rate(source) if source else "", OURS: rate(ours)}
         rows.append({"messages/s": str(shape), **rates, "times the loop": ratio(ours.speeds, hand.speeds)})
     return f"{filled(rows)}\n{table([case for case in uncompared(run) if case.name not in shown])}"

@@ -60,6 +60,9 @@ class Rounds:
     def _resume(self, cases: Sequence[Case]) -> None:
         """Keep the stored samples. A case that has failed catches up in turn with the others of its work."""
         run, had = self.run, {result.name: result.samples for result in self.run.cases}
+        if any(had.values()) and not self.scenario.facts.items() <= run.facts.items():
+            self.report(f"{self.scenario.name}: a server has changed, so the stored samples are dropped")
+            had, run.facts = {name: [] for name in had}, {}
         run.cases = [
             CaseResult(name=case.name, samples=had.get(case.name, []), goals=list(case.goals), fixed=case.fixed)
             for case in cases

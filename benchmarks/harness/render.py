@@ -18,6 +18,7 @@ DOCS, README = PUBLISHED.parent, ROOT / "README.md"
 CHARTS = DOCS / "charts"
 IN_README = ("postgres", "mysql", "sqlite", "kafka", "rabbit", "redis")
 """The scenarios whose first headline the README shows."""
+_BY_SECTION = ("RabbitMQ", "MySQL", "MariaDB")  # runs may have had different ones, so each section names its own
 _FIGURES = re.compile(r"(?<=<!-- figures -->\n).*?(?=<!-- /figures -->)", re.DOTALL)
 _NONE = "`make bench` measures streamfw on your machine, beside its peers and loops written by hand.\n"
 _OPENING = """\
@@ -63,7 +64,9 @@ def files(runs: Mapping[str, Run]) -> dict[Path, str]:
                 of_chief.add(setting(runs[name]))
     machine = f"Measured on {usual}{', unless a section names another machine' if len(settings) > 1 else ''}."
     opening = f"{_OPENING}\n{_with_legend(filled(rows), machine)}" if runs else _NONE
-    used = sorted({one for run in runs.values() for one in versions(run)}, key=str.lower)
+    used = sorted(
+        {one for run in runs.values() for one in versions(run) if not one.startswith(_BY_SECTION)}, key=str.lower
+    )
     method = f"{_METHOD}\n{wrapped('Versions: ' + ', '.join(used) + '.')}" if used else _METHOD
     found[DOCS / "benchmarks.md"] = "\n".join(["# Benchmarks\n", opening, *sections, method])
     figures = _with_legend(filled(chief), f"Measured on {' and on '.join(sorted(of_chief))}.") if chief else _NONE
@@ -81,7 +84,9 @@ def _section(run: Run, *, with_setting: bool) -> str:
     scenario = module.scenario(run.loop)
     body = module.section(run) if hasattr(module, "section") else table(uncompared(run))
     machine = f"Measured on {setting(run)}." if with_setting else ""
-    parts = [f"## {scenario.title}", wrapped(scenario.about), body, machine]
+    servers = " and ".join(sorted(one for one in versions(run) if one.startswith(_BY_SECTION)))
+    about = f"{scenario.about} Measured with {servers}." if servers else scenario.about
+    parts = [f"## {scenario.title}", wrapped(about), body, machine]
     return "\n\n".join(part.rstrip() for part in parts if part) + "\n"
 
 

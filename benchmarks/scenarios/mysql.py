@@ -16,6 +16,7 @@ from benchmarks.common.drains import EIGHT, HAND, ONE, OURS, Backlog, against, d
 from benchmarks.common.queue import LEASE, MAX_BODY
 from benchmarks.common.source_loop import CLAIM
 from benchmarks.common.tally import Tally
+from benchmarks.common.versions import mysql_version
 from benchmarks.harness import Case, Headline, Sample, Scenario
 from benchmarks.peers import ruststream
 from streamfw.brokerkit.leases.rows import new_token
@@ -58,11 +59,11 @@ def scenario(loop: str) -> Scenario:
                 "create table digits (n int primary key)",
                 f"insert into digits values {','.join(f'({n})' for n in range(1000))}",
             )
-            facts["server"] = "-".join(database.sql("select version()")[0][0].split("-")[:2])
+            facts.update(mysql_version(database))
             table = partial(Table, database, server.process.pid)
             locks, own = partial(table(STANDARD, "rowlock").by_the_service, EIGHT), table(OWN, "lease")
             yield [
-                *grid(table(STANDARD, "lease"), loop, ROWS),
+                *grid(table(STANDARD, "lease"), loop, ROWS, sources=[ONE]),
                 drain(f"row locks: {OURS}", locks, loop, ROWS, against(f"{EIGHT}: {OURS}")),
                 *pair("own table", own, ONE, loop, ROWS),
                 drain(f"own table: {ruststream.NAME}", own.by_the_peer, loop, ruststream.ROWS),

@@ -12,7 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-from benchmarks.common.drains import HAND, ONE, OURS, Backlog, drain, grid, pair, section
+from benchmarks.common.drains import HAND, ONE, OURS, Backlog, against, drain, grid, pair, section
 from benchmarks.common.queue import MAX_BODY
 from benchmarks.common.source_loop import CLAIM
 from benchmarks.common.tally import Tally
@@ -30,6 +30,7 @@ __all__ = ["HEADLINES", "scenario", "section"]
 
 LEASE, STANDARD = 30, "streamfw_message"
 ROWS = 100_000
+GOAL = 0.8  # times the speed of the loop by hand
 HEADLINES = [Headline("SQLite: drain an own table", *(f"own table: {who}" for who in (OURS, HAND, ruststream.NAME)))]
 _BODIES: Final = """
 with recursive numbers(g) as (select 1 union all select g + 1 from numbers where g < ?),
@@ -95,12 +96,15 @@ def scenario(loop: str) -> Scenario:
         with TemporaryDirectory(prefix="streamfw-sqlite-") as directory:
             own = Table(Path(directory), OWN.table)
             yield [
-                *grid(Table(Path(directory), STANDARD), loop, ROWS),
-                *pair("own table", own, ONE, loop, ROWS),
+                *grid(Table(Path(directory), STANDARD), loop, ROWS, GOAL, sources=[ONE]),
+                *pair("own table", own, ONE, loop, ROWS, against(f"own table: {HAND}", GOAL)),
                 drain(f"own table: {ruststream.NAME}", own.by_the_peer, loop, ruststream.ROWS),
             ]
 
-    about = "The same work as on Postgres, in WAL mode with `synchronous=full`. The own table has one worker."
+    about = (
+        "The same work as on Postgres, in WAL mode with `synchronous=full`. The loop commits each claim and each "
+        "settlement, while streamfw's share a commit. The own table has one worker."
+    )
     return Scenario(name="sqlite", title="SQLite", about=about, cases=cases, minutes=4, facts=facts)
 
 

@@ -40,7 +40,7 @@ def scenario(loop: str) -> Scenario:
             ours, sends = partial(jobs.publishing, sender=jobs.app_sends), against(f"publish: {HAND}", 0.9)
             yield [
                 case(f"drain: {HAND}", jobs.by_hand, 1_300_000),
-                case(f"drain: {OURS}", jobs.app, 1_200_000, against(f"drain: {HAND}")),
+                case(f"drain: {OURS}", jobs.app, 1_200_000, against(f"drain: {HAND}", 0.8)),
                 case(f"drain: {PEER}", jobs.peer, 45_000),
                 case(f"{LISTS}: {OURS}", partial(jobs.app, handler=noop_batch, batch=Batch(BATCH)), 1_200_000),
                 case(f"{LISTS}: {PEER}", partial(jobs.peer, batch=True), 1_000_000),

@@ -9,8 +9,8 @@ from functools import partial
 from importlib.metadata import version
 
 from benchmarks.common import queue, rabbit_queue
-from benchmarks.common.drains import HAND, OURS, drain
-from benchmarks.harness import Case, Headline, Sample, Scenario
+from benchmarks.common.drains import HAND, OURS, against, drain
+from benchmarks.harness import Case, Goal, Headline, Sample, Scenario
 
 from . import jobs
 
@@ -31,12 +31,12 @@ def scenario(loop: str) -> Scenario:
             facts.update(asyncio.run(queue.settings_of(postgres.facts.dsn)), RabbitMQ=rabbit)
             place = jobs.Place(postgres.facts.dsn, postgres.server.pid() or 0, node)
 
-            def case(name: str, job: Callable[[jobs.Place, int], Awaitable[Sample]], count: int) -> Case:
-                return drain(name, partial(job, place), loop, count)
+            def case(name: str, job: Callable[[jobs.Place, int], Awaitable[Sample]], count: int, *goals: Goal) -> Case:
+                return drain(name, partial(job, place), loop, count, *goals)
 
             yield [
                 case(f"publish: {HAND}", partial(jobs.selling, way="hand"), 4000),
-                case(f"publish: {OURS}", partial(jobs.selling, way="ours"), 4000),
+                case(f"publish: {OURS}", partial(jobs.selling, way="ours"), 4000, against(f"publish: {HAND}", 0.85)),
                 case(f"publish: {PEER}", jobs.selling_by_peer, 3000),
                 case(f"relay: {HAND}", jobs.relay_by_hand, 20_000),
                 case(f"relay: {OURS}", jobs.relay, 20_000),

@@ -19,7 +19,8 @@ ROWS = 50_000
 HEADLINES = [
     Headline(f"RabbitMQ: {work}", *(f"{work}: {who}" for who in (OURS, HAND, PEER))) for work in ("drain", "publish")
 ]
-_PUBLISHED = {HAND: 20_000, OURS: 30_000, PEER: 12_000}
+_DRAINED = {HAND: 25_000, f"{OURS}, transport=aiormq": 25_000, PEER: 5000}  # slow readers get fewer
+_PUBLISHED = {HAND: 12_000, OURS: 30_000, PEER: 6000}
 
 
 def scenario(loop: str) -> Scenario:
@@ -33,14 +34,14 @@ def scenario(loop: str) -> Scenario:
             found = []
             for who, reader in READERS.items():
                 goals = [against(f"drain: {other}") for other in (HAND, SOURCE) if who == OURS]
-                rows = ROWS // 4 if who == PEER else ROWS
+                rows = _DRAINED.get(who, ROWS)
                 found.append(drain(f"drain: {who}", partial(reading, node, pid, reader), loop, rows, *goals))
             for who, sender in SENDERS.items():
                 found.append(drain(f"publish: {who}", partial(publishing, node, pid, sender), loop, _PUBLISHED[who]))
             yield found
 
     about = (
-        f"One worker empties a quorum queue of {ROWS:,} messages of 150 bytes on one node, with a prefetch of "
+        f"One worker empties a quorum queue of up to {ROWS:,} messages of 150 bytes on one node, with a prefetch of "
         f"{PREFETCH:,}. {PUBLISHERS} tasks publish, and wait for each confirm. By hand: aiormq, with one "
         f"acknowledgement for {GROUP} messages. FastStream acknowledges each message."
     )

@@ -39,10 +39,11 @@ decode = msgspec.json.Decoder(Job).decode
 
 def cases(site: Site) -> list[Case]:
     """Return the cases of one network."""
+    rows, peer = 2000 if site.delay else 5000, "insert: pgqueuer, not atomic"
     found = [
-        site.case("insert: by hand", _by_hand, 2000 if site.delay else 5000),
-        site.case("insert: streamfw", _ours, 2000 if site.delay else 5000),
-        site.case("insert: pgqueuer, not atomic", _pgqueuer, 2000 if site.delay else 5000),
+        site.case("insert: by hand", _by_hand, rows),
+        site.case("insert: streamfw", _ours, rows, as_fast_as=peer),
+        site.case(peer, _pgqueuer, rows),
     ]
     if not site.delay:
         found += [

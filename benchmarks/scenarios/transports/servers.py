@@ -8,6 +8,7 @@ from contextlib import ExitStack
 from functools import cached_property
 from pathlib import Path
 
+from benchmarks.common.versions import mysql_version
 from benchmarks.peers.debezium import connect
 from tests.services import kafka, mysql, postgres, rabbit, redis
 from tests.services.postgres import Databases
@@ -41,7 +42,9 @@ class Servers(ExitStack):
 
     @cached_property
     def mysql(self) -> mysql.OwnMySql:
-        return self.enter_context(mysql.own(self._home, "--innodb-flush-log-at-trx-commit=1"))
+        server = self.enter_context(mysql.own(self._home, "--innodb-flush-log-at-trx-commit=1"))
+        self.facts.update(mysql_version(server.facts))
+        return server
 
     @cached_property
     def redis(self) -> redis.Redis:

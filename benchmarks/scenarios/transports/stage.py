@@ -12,6 +12,7 @@ import psutil
 from aiokafka.admin import AIOKafkaAdminClient
 
 from benchmarks.common import rabbit_queue, topic
+from benchmarks.common.versions import rabbit_version
 from benchmarks.peers.debezium import connect
 from tests.helpers import eventually
 from tests.services.postgres import Postgres
@@ -91,6 +92,8 @@ class Stage:
                 await self._admin.start()
                 stack.push_async_callback(self._admin.delete_topics, [self.plan.name])
                 self.servers.facts["Kafka"] = topic.version()
+            if self._transport.source == "quorum":
+                self.servers.facts.update(await rabbit_version(self.node.url))
             stack.push_async_callback(self._until, f"select count(*) = 0 {_SLOTS} and active")
             yield
 

@@ -173,6 +173,13 @@ def test_an_interrupted_run_resumes_unless_the_code_has_changed(tmp_path):
     assert resumed(msgspec.structs.replace(new_run(toy, "asyncio"), code="other"), run).cases == []
 
 
+def test_samples_of_another_server_are_dropped():
+    toy = scenario(even("a", [], fixed=True), facts={"MariaDB": "10.11"})
+    run, calls = measured(toy), []
+    run = measured(scenario(even("a", calls, fixed=True), facts={"MySQL": "9.4"}), run=run)
+    assert (len(calls), len(run.case("a").samples), run.facts) == (3, 3, {"MySQL": "9.4"})
+
+
 def test_a_failed_case_catches_up_in_turn_with_the_others_of_its_work():
     calls, walls = [], iter([1.0])
     flaky = Case(name="x: flaky", run=lambda n: calls.append(("x: flaky", n)) or Sample(n, next(walls), 1), fixed=True)
