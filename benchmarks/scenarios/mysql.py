@@ -107,7 +107,8 @@ class Table(Backlog):
                 return await cursor.fetchall()
 
             await fetch("set session transaction isolation level read committed")
-            await fetch("/*M! set in_predicate_conversion_threshold = 0 */; do 0")
+            if "MariaDB" in mysql_version(self.database):
+                await fetch("set in_predicate_conversion_threshold = 0")
             table = f"{self.name} force index (primary)"
             with tally.window:
                 while tally.count < tally.rows:
