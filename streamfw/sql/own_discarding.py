@@ -12,7 +12,7 @@ from streamfw.tables.discarding import ROWS, ending_of
 
 from .database import Database, Session, chunks
 from .own_layout import OwnLayout
-from .own_rows import OwnRows, messages_of, selected
+from .own_rows import OwnRows, identifying, messages_of, selected
 from .queues import Queues
 
 __all__ = ["remove_rows"]
@@ -40,9 +40,7 @@ class _RemovedRows(OwnRows):
             found = await session.rows(f"select {layout.id_list} {rest}", layout.values)
             return [layout.id_of(record) for record in reversed(found)]
         # The id of a message may be made of several columns, so it is compared here. Only what it needs is read.
-        nothing = ", ".join(["null"] * 6)
-        sql = f"select '', {layout.sql_of('message_id')}, {nothing}, {layout.id_list} {rest}"
-        found = await session.rows(sql, layout.values)
+        found = await session.rows(f"select {identifying(layout)} {rest}", layout.values)
         ids: list[RowId] = []
         for some in chunks(found, _SCANNED):
             ids += [row.id for row in messages_of(layout, some, "", Claim(0, 0.0)) if removal.takes(row.message_id)]

@@ -26,7 +26,7 @@ from .own_columns import queried_value
 from .own_layout import OwnLayout
 from .rows import SqlRow, SqlRows, as_bytes
 
-__all__ = ["OwnRows", "due_rows", "messages_of", "row_from_json", "selected"]
+__all__ = ["OwnRows", "due_rows", "identifying", "messages_of", "row_from_json", "selected"]
 
 _ROLES = ("message_id", "key", "attempts", "created", "headers", "priority")
 _BEYOND_PLANE = re.compile("[\U00010000-\U0010ffff]")  # which utf8mb3 lacks
@@ -40,6 +40,12 @@ def selected(layout: Layout) -> str:
     body = f"case when coalesce(length({payload}), 0) <= ? then coalesce({payload}, '') end"
     whole = [layout.columns[name].sql for name in _whole(layout)]
     return ", ".join([body, layout.sql_of("leased_until"), *map(layout.sql_of, _roles(layout)), *whole, layout.id_list])
+
+
+def identifying(layout: Layout) -> str:
+    """Like `selected`, without a ``?``, for `messages_of` when only the ids of the messages matter."""
+    roles = [layout.sql_of(role) if role == "message_id" else "null" for role in _roles(layout)]
+    return ", ".join(["''", "null", *roles, *["null"] * len(_whole(layout)), layout.id_list])
 
 
 def _roles(layout: Layout) -> Sequence[str]:
