@@ -48,6 +48,10 @@ class PumpControl(Protocol):
         """Release the deliveries that wait for a worker, because another process is free. Not with ``prefetch=``."""
 
     @property
+    def results(self) -> tuple[int, int]:
+        """How many deliveries have been acknowledged, and how many have become a retry or a dead letter."""
+
+    @property
     def held(self) -> tuple[int, int]:
         """How many deliveries wait for a retry or a limit, or behind such a delivery, and how many may."""
 
@@ -250,6 +254,7 @@ class NoPump:
     """Used when a source runs without a runtime."""
 
     held = (0, 10_000)
+    results = (0, 0)
     has_idle_worker = True
     on_idle: Callable[[], object] | None = None
 

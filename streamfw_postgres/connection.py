@@ -30,9 +30,10 @@ from streamfw.tables.routes import TableRoutes
 from streamfw.tables.source import RowSource
 from streamfw_postgres.advisory.locks import AdvisoryLocks
 from streamfw_postgres.advisory.source import AdvisorySource
+from streamfw_postgres.consume.combined import Exchanges
 from streamfw_postgres.consume.first_groups import register_siblings
 from streamfw_postgres.consume.lease import LeaseSource
-from streamfw_postgres.consume.polling import Poller
+from streamfw_postgres.consume.polling import Echo, Poller
 from streamfw_postgres.consume.queue_source import QueueSource
 from streamfw_postgres.consume.statements import Statements
 from streamfw_postgres.consume.transaction import PooledTransaction
@@ -41,6 +42,7 @@ from streamfw_postgres.publish.emit_slots import READY, EmitSlots
 from streamfw_postgres.publish.emitting import emit
 from streamfw_postgres.publish.in_transaction import TransactionPublisher
 from streamfw_postgres.publish.notifications import (
+    CHECK_EVERY,
     CHECK_WITHIN,
     Listener,
     Notifier,
@@ -150,6 +152,8 @@ class PostgresConnection(
         self._log = LogReaders(self, database, row_decoders or {})
         self.looking = self.shared("looking at whole queues", timeout)
         self.poller = Poller(self.shared("polling"), settings.schema, settings.poll)
+        self._table_echo = Echo(self._wake_tables)
+        self.exchanges = Exchanges(self.sessions, self.statements, self.poller)
         self.upkeep = Upkeep(self._renewing, self.looking, self.statements)
         self._purpose: Purpose | None = None
         self._create_publishers()
@@ -404,13 +408,15 @@ class PostgresConnection(
         if self._listener is None and not self._database.direct.pooled:
             self._listener = Listener(
                 self.dedicated("listening", max(self.settings.command_timeout, CHECK_WITHIN), LISTENING),
-                (self._channel, f"{self._channel}_{self.address}"),
+                (f"{self._channel}_line", self._channel, f"{self._channel}_{self.address}"),
+                min(self.settings.poll, CHECK_EVERY),
                 self._wakes,
                 self._line,
                 self._is_own,
                 self._clock_turned_back,
                 self._crowded,
             )
+        if self._listener is not None:
             self._listener.start()
 
     @property
@@ -420,6 +426,10 @@ class PostgresConnection(
 
     def _crowded(self) -> None:
         self.poller.crowded()
+        if self.own_tables.oids:
+            self._table_echo.begin()
+
+    def _wake_tables(self) -> None:
         for source in self._sources:
             if isinstance(source.subscription.source, QueueTable) and source not in self._line.asleep:
                 source.wake()
@@ -558,7 +568,9 @@ class PostgresConnection(
         await self._notifier.close()
         if self._listener is not None:
             await self._listener.close()
+        self._table_echo.stop()
         await self.poller.close()
+        await self.exchanges.close()
         await self.pool.close()
         await self._log.close()
         for pool in self._pools:

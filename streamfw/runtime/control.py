@@ -89,6 +89,10 @@ class Control(ABC):
     # -- for the source
 
     @property
+    def results(self) -> tuple[int, int]:
+        return self.counters.acked, self.counters.retried + self.counters.dead
+
+    @property
     def held(self) -> tuple[int, int]:
         return self.lanes.held, self.plan.held
 

@@ -18,7 +18,7 @@ from functools import cached_property, partial
 from typing import Final, cast
 
 from streamfw.broker import Connection, Delivery, Health, Position, PumpControl, Settlement, Source, Subscription
-from streamfw.brokerkit.leases.line import pause_without_worker
+from streamfw.brokerkit.leases.source import pause_without_worker
 from streamfw.brokerkit.leases.suspects import Isolation, leading
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.brokerkit.signal import Signal

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from operator import attrgetter
 from typing import cast
 
@@ -20,6 +20,7 @@ from streamfw_postgres.schema.headers import ASKING
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.sessions.shared import SharedConnection
 
+from .combined import Asked, Record, Share
 from .deliveries import PostgresDelivery
 from .keyed_claims import KeyedClaims
 from .range_starts import RangeStarts
@@ -57,6 +58,7 @@ class Claimer(Claims[PostgresDelivery]):
         self.turn = FIRST_TURN
         """The turn of the last row that was claimed since the last tick, in a fair queue."""
         self.keyed: KeyedClaims | None = None
+        self.share: Share | None = None
         self.fold: Callable[[], Awaitable[None]] | None = None
         """Counts the deliveries of abandoned claims, in forms that keep a journal of them."""
 
@@ -139,11 +141,15 @@ class Claimer(Claims[PostgresDelivery]):
                 rows = [d for d in batch if d.priority == priority] if len(priorities) > 1 else batch
                 self._range_starts.claimed(priority, rows[-1].id, full, rows[0].id)
 
-    async def _rows(self, want: int, claim: Claim, inline: int) -> tuple[list[asyncpg.Record], bool]:
+    async def _rows(self, want: int, claim: Claim, inline: int) -> tuple[Sequence[Record], bool]:
         """Return the claimed rows, and whether there may be more even if these are none."""
         spared = cast("Mapping[int, str | None]", self.spared())
+        share = self.share if self.share is not None and self.share.wanted and not spared else None
+        asked = Asked(self.consumer, want, claim.token, self._lease, inline)
         if self.keyed is not None:
-            return await self.keyed.rows(want, claim.token, self._lease, inline, spared)
+            return await self.keyed.rows(asked, spared, share)
+        if share is not None and (rows := await share.claim(Asked(*asked[:5], self._out.tokens()))) is not None:
+            return rows, False
         ranges = self._range_starts.ranges(time.monotonic())
         arguments = (self.consumer, want, claim.token, self._lease, inline, *ranges, list(spared))
         return await self._role.fetch(self._sql.claim, *arguments), False

@@ -14,6 +14,7 @@ from streamfw_postgres.sessions.settings import Pooled
 from streamfw_postgres.sessions.shared import SessionPool, SharedConnection
 from streamfw_postgres.settings import Settings
 
+from .combined import Exchanges
 from .polling import Poller
 from .statements import Statements
 from .upkeep import Upkeep
@@ -49,6 +50,7 @@ class Host(Home, Protocol):
     sessions: SessionPool
     looking: SharedConnection
     poller: Poller
+    exchanges: Exchanges
     upkeep: Upkeep
     address: int
     """Names the channel that only this connection listens to."""

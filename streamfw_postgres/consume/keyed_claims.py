@@ -21,6 +21,7 @@ from streamfw.brokerkit.leases.rows import OpenRows
 from streamfw_postgres.schema.fair import FIRST_TURN
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
+from .combined import Asked, Record, Share
 from .deliveries import PostgresDelivery
 from .keyed_starts import KeyedStarts, Survey
 from .shards import Shards
@@ -52,15 +53,22 @@ class KeyedClaims:
         """True if the queue is fair, or has had rows from a time when it was."""
 
     async def rows(
-        self, want: int, token: int, lease: float, inline: int, spared: Mapping[int, str | None]
-    ) -> tuple[list[asyncpg.Record], bool]:
+        self, asked: Asked, spared: Mapping[int, str | None], share: Share | None
+    ) -> tuple[Sequence[Record], bool]:
         """Claim once, except for the ids and keys in `spared`. Return the rows, and whether there may be more."""
-        counts = self._counts()
+        counts, want = self._counts(), asked.limit
         self._hot = {k for k, count in counts.items() if k is not None and count >= (FEW if k in self._hot else MANY)}
         passed = self._hot | self._locked | {key for key in spared.values() if key is not None}
         (consumer, member), shards = self._shards.member, self._shards.claimable
+        if share is not None and not passed:  # the starts stay where they are, and hold for their old snapshot
+            together = await share.claim(Asked(consumer, *asked[1:5], self._out.tokens(), shards, member))
+            if self._shards.token != member:
+                return [], False
+            if together is not None:
+                self._starts.full = len(together) == want
+                return together, self._starts.full or not share.is_open  # a claim alone moves the starts
         ranges = self._starts.begin(time.monotonic(), shards, passed)
-        plain = (consumer, want, token, lease, inline, *ranges, list(spared))
+        plain = (consumer, want, asked.token, asked.lease, asked.inline, *ranges, list(spared))
         keyed = (self._out.tokens(), shards, member, list(passed), self._starts.snapshot)
         rows = await self._role.fetch(self._sql.claim_ordered, *plain, *keyed)
         survey = _survey(rows.pop()[5])

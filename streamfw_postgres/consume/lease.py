@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from streamfw.brokerkit.leases.claims import Claimed
 
+from .combined import Share
 from .deliveries import PostgresDelivery
 from .queue_source import QueueSource
 
@@ -11,15 +12,38 @@ __all__ = ["LeaseSource"]
 
 
 class LeaseSource(QueueSource):
-    """One subscription to a queue, in the lease form."""
+    """One subscription to a queue, in the lease form. Without a backlog, it claims together with the others."""
+
+    _share: Share
+    _was_short = False  # the last claim got all rows that it could find
 
     async def begin(self) -> None:
         """See `TableSource.begin`."""
         self.pump.on_crowded = self._crowded
+        exchanges = self._connection.exchanges
+        self._share = self._claimer.share = Share(exchanges.keyed if self._keyed else exchanges.plain)
         await super().begin()
 
+    @property
+    def _claims_from_beginning(self) -> bool:
+        share = self._share
+        return (self._caught_up or self._was_short) and share.is_open and (share.used or self._ticks.walks)
+
     async def _claim(self, limit: int, max_bytes: int) -> Claimed[PostgresDelivery]:
+        share = self._share
+        share.wanted, share.used = self._claims_from_beginning, False
         if self._shards is None:
-            return await self._claimer.claim(limit, max_bytes)
-        async with self._shards.claiming:
-            return await self._claimer.claim(limit, max_bytes)
+            claimed = await self._claimer.claim(limit, max_bytes)
+        else:
+            async with self._shards.claiming:
+                claimed = await self._claimer.claim(limit, max_bytes)
+        self._was_short = claimed.last
+        keeps_up = share.used and (claimed.last or not claimed.some)
+        self._caught_up = self._caught_up or keeps_up
+        self._messages.exchange = share.exchange if keeps_up and self._history is None else None
+        if share.used and share.is_open:
+            self._ticks.walk_was_short()
+        if share.wanted and not share.used:  # the poll has relied on this claim to see all rows
+            share.stay_alone()
+            self._ticks.within(0.0)
+        return claimed

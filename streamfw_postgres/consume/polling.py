@@ -2,6 +2,9 @@
 
 A source whose tick has found nothing rests: it sends no statement until a notification or the poller wakes it. The
 poller may wake too many, because the source's own claim and tick decide.
+
+In a crowd of commits most are silent (`schema.wakes`), and polls take the place of notifications. They follow each
+other closely for as long as they find rows that nobody was told of.
 """
 
 from __future__ import annotations
@@ -9,7 +12,8 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from typing import Protocol
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, Protocol
 
 from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.signal import Signal
@@ -18,13 +22,20 @@ from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.schema.members import ALL_SHARDS, SHARD_SQL
 from streamfw_postgres.sessions.shared import SharedConnection
 
-__all__ = ["GATHER", "STANDS_BY", "Poller"]
+__all__ = ["GATHER", "STANDS_BY", "Echo", "Poll", "Poller"]
 
 GATHER = 0.06  # seconds
+# Seconds between the polls after ``p=``. The first is for commits that were under way, and the others double.
+_FIRST_ECHO, _SECOND_ECHO, _LAST_ECHO = 0.004, 0.06, 2.0
+# The pause between two polls that find much: at least these seconds, or this many times the last poll's duration.
+_LEAST_PAUSE, _PAUSE_FACTOR = 0.004, 2.0
+_SHARED = 0.8  # it grows by this power of the number of processes that divide the keys
+_PAUSE_PER_MEMBER = 0.012  # seconds, between polls that find little
 STANDS_BY = -1  # leaves rows to the first process in line until they are a quarter of a poll old
 
 # $1 consumers, $2 their shards, null or `STANDS_BY`, $3 whether they are known as paused, $4 seconds until the next
-# poll. A queue whose dead rows take long is returned too, so that its source looks by itself.
+# poll, $5 tokens of open rows. The last column: whether there is more to do than a claim. That includes a queue whose
+# dead rows take long, so that its source looks by itself.
 # The delete fails on a standby server. The subqueries hide the number of queues, so that the server keeps its plan.
 _POLL = f"""
 with writable as (delete from {{schema}}.message where false),
@@ -35,25 +46,69 @@ looked as materialized (
         or q.created_at not between now() - $4::float8 * interval '0.2 s' and clock_timestamp()
       from {{schema}}.message q where q.consumer = u.id and q.run_at is null
       and case when nullif(u.shards, {STANDS_BY}) is null then q.lease_until < now()
-        else (1::bigint << {SHARD_SQL.format(q="q")}) & u.shards <> 0 end
+        else (1::bigint << {SHARD_SQL.format(q="q")}) & u.shards <> 0 and q.token <> all($5::bigint[]) end
       order by q.priority, q.id limit 1) is true as ready,
     (select q.run_at from {{schema}}.message q where q.consumer = u.id and q.run_at is not null
       order by q.run_at limit 1) <= now() + $4::float8 * interval '1 s' as due,
     clock_timestamp() as ended
   from unnest((select $1::int[]), (select $2::bigint[]), (select $3::bool[]))
     with ordinality u (id, shards, paused, n))
-select n - 1, ready and not paused from looked
-where paused <> known or not paused and (ready or due) or ended - began > interval '20 ms'"""
+select * from (
+  select n - 1, ready and not paused as ready,
+    (paused <> known or not paused and due or ended - began > interval '20 ms') is true as more
+  from looked) x
+where ready or more"""
+
+
+class Poll(NamedTuple):
+    """A queue to look at. `paused`: as far as its source knows. With `shards`, rows of `open_tokens` do not count."""
+
+    consumer: int
+    shards: int | None
+    paused: bool
+    open_tokens: Sequence[int] = ()
 
 
 class Polled(Protocol):
     """A source, as the poller sees it."""
 
-    def to_poll(self, asked: bool) -> tuple[int, int | None, bool] | None:
-        """Return consumer, shards and whether it is paused, or None if it looks by itself. `asked`: by `soon`."""
+    def to_poll(self, asked: bool) -> Poll | None:
+        """Return its queue, or None if it looks by itself. `asked`: by `soon`."""
 
-    def polled(self, ready: bool) -> None:
-        """Stop resting. `ready`: there are rows to claim."""
+    def polled(self, ready: bool, more: bool) -> bool:
+        """`ready`: there are rows to claim. `more`: a tick is needed. Return whether the rows are news, and one claim
+        is all that they cost."""
+
+
+class Echo:
+    """Calls `look` after ``p=``, and again after growing pauses, because silent commits may end later."""
+
+    def __init__(self, look: Callable[[], None]) -> None:
+        self._look = look
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_due = False
+
+    def begin(self, members: float = 1.0) -> None:
+        """Begin anew. If several `members` look, each looks less often."""
+        if members < 2:
+            self._again(_FIRST_ECHO)
+        elif not self._is_due:
+            self.stop()
+            self._is_due = True
+            first, second = members * _FIRST_ECHO / 2, members * _SECOND_ECHO / 2
+            self._timer = asyncio.get_running_loop().call_later(first, self._again, second)
+
+    def _again(self, pause: float) -> None:
+        self.stop()
+        self._look()
+        if pause < _LAST_ECHO:
+            self._timer = asyncio.get_running_loop().call_later(pause, self._again, max(2 * pause, _SECOND_ECHO))
+
+    def stop(self) -> None:
+        """Look no more."""
+        self._is_due = False
+        if self._timer is not None:
+            self._timer.cancel()
 
 
 class Poller:
@@ -64,7 +119,10 @@ class Poller:
         self._sources: set[Polled] = set()
         self._signal = Signal()
         self._asked = False
-        self._members = 1.0  # how many processes divide the keys
+        self._echo = Echo(self._look_for_silent)
+        self._news = 0.0  # the mean number of queues in which a poll has found news
+        self.members = 1.0
+        """How many processes divide the keys."""
         self._tasks: list[asyncio.Task[None]] = []
         self.at = self.crowded_at = 0.0
 
@@ -86,8 +144,16 @@ class Poller:
 
     def crowded(self) -> None:
         """Poll for a crowd of commits. For a while, sources let their rows gather between two claims."""
+        self._echo.begin(self.members)
+
+    def _look_for_silent(self) -> None:
         self.crowded_at = time.monotonic()
         self.soon()
+
+    @property
+    def finds_much(self) -> bool:
+        """True while polls bring the messages instead of notifications."""
+        return self._news >= 1 and self.is_crowded
 
     @property
     def is_crowded(self) -> bool:
@@ -96,6 +162,7 @@ class Poller:
 
     async def close(self) -> None:
         """Stop."""
+        self._echo.stop()
         await ended(self._tasks)
 
     async def _polling(self) -> None:
@@ -103,23 +170,30 @@ class Poller:
         while True:
             if not self._asked:
                 self.at = loop.time() + self.poll * random.uniform(1.0, 1.3)
-            await asyncio.sleep(min(self.poll, 4 * self._role.took * self._members))
+            await asyncio.sleep(min(self.poll, self._pause()))
             if not self._asked:
                 await self._signal.wait_for(self.at - loop.time())
             await self._poll()
+
+    def _pause(self) -> float:
+        if self._news >= 1:
+            return max(_LEAST_PAUSE, _PAUSE_FACTOR * self._role.took) * self.members**_SHARED
+        return max(_PAUSE_PER_MEMBER * (self.members - 1), 4 * self._role.took * self.members)
 
     async def _poll(self) -> None:
         asked, self._asked = self._asked, False
         queues = {source: queue for source in self._sources if (queue := source.to_poll(asked))}
         if not (sources := list(queues)):
             return
-        owned = [(shards or ALL_SHARDS).bit_count() for _, shards, _ in queues.values() if shards != STANDS_BY]
-        self._members = ALL_SHARDS.bit_count() / max(owned) if owned else 1.0
+        *columns, open_tokens = zip(*queues.values(), strict=True)
+        owned = [(shards or ALL_SHARDS).bit_count() for shards in columns[1] if shards != STANDS_BY]
+        self.members = ALL_SHARDS.bit_count() / max(owned) if owned else 1.0
+        tokens = [token for some in open_tokens for token in some]
         try:
-            rows = await self._role.fetch(self._sql, *zip(*queues.values(), strict=True), 1.3 * self.poll)
+            rows = await self._role.fetch(self._sql, *columns, 1.3 * self.poll, tokens)
         except BrokerError:  # their own ticks report it
-            for source in sources:
-                source.polled(False)
-        else:
-            for place, ready in rows:
-                sources[place].polled(ready)
+            rows = [(place, False, True) for place in range(len(sources))]
+        news = sum([sources[place].polled(ready, more) for place, ready, more in rows])
+        self._news = 0.75 * self._news + 0.25 * news
+        if self.finds_much:
+            self._look_for_silent()

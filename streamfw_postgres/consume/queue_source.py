@@ -38,7 +38,7 @@ from .host import Host, PublishesInTransaction
 from .keyed_claims import KeyedClaims
 from .keyed_starts import KeyedStarts
 from .neighbours import Neighbours
-from .polling import GATHER, STANDS_BY
+from .polling import GATHER, STANDS_BY, Poll
 from .range_starts import RangeStarts
 from .settling import LOCK_TIMEOUT, MessageTable
 from .shards import Shards
@@ -193,20 +193,30 @@ class QueueSource(TableSource[PostgresDelivery]):
     async def _found_nothing(self) -> None:
         """Release what was kept for the next claim."""
 
-    def to_poll(self, asked: bool) -> tuple[int, int | None, bool] | None:
+    def to_poll(self, asked: bool) -> Poll | None:
         """See `Polled.to_poll`."""
         if not self._ticks.resting and (not asked or self._look):
             return None
-        if not self._ticks.walks:
+        if not (self._ticks.walks or self._claims_from_beginning):
             self.wake()
             return None
-        shards = self._shards.claimable if self._keyed and self._shards is not None else None
-        if self.line is not None and self in self.line.asleep:
-            shards = STANDS_BY
-        return None if shards == 0 else (self._claimer.consumer, shards, self._claimer.paused)
+        consumer, paused = self._claimer.consumer, self._claimer.paused
+        if self._keyed and self._shards is not None:
+            shards = self._shards.claimable
+            return Poll(consumer, shards, paused, self.out.tokens()) if shards else None
+        return Poll(consumer, STANDS_BY if self.line is not None and self in self.line.asleep else None, paused)
 
-    def polled(self, ready: bool) -> None:
+    @property
+    def _claims_from_beginning(self) -> bool:
+        """Whether the next claim finds late rows without a tick."""
+        return False
+
+    def polled(self, ready: bool, more: bool) -> bool:
         """See `Polled.polled`."""
+        if ready and not more and self._claims_from_beginning:
+            is_news = not (self._look or self.isolation.claiming)
+            self.wake()
+            return is_news
         # The tick finds the row of a long transaction, which lies before the start of claims.
         poller = self._connection.poller
         self._ticks.within(0.25 if ready and (poller.is_crowded or not self._ticks.resting) else 0.0)
@@ -214,6 +224,7 @@ class QueueSource(TableSource[PostgresDelivery]):
         self._look = self._look or (ready and not claiming)
         self._tell_line()
         self._signal.set()
+        return False
 
     async def _note_seen(self) -> None:
         """Note once per minute that this group is read. If somebody has removed it, register it again."""

@@ -15,6 +15,7 @@ from streamfw_postgres.errors import is_locked
 from streamfw_postgres.schema import headers
 from streamfw_postgres.sessions.dedicated import Cut, DedicatedConnection
 
+from .combined import Exchange
 from .deliveries import PostgresDelivery
 from .statements import Statements
 from .upkeep import Upkeep
@@ -45,6 +46,8 @@ class MessageTable:
         self.member: tuple[int, int] | None = None
         self.holder: tuple[int, int] | None = None
         """The first arguments of `Statements.put_back`, for a source that holds keys."""
+        self.exchange: Exchange | None = None
+        """Takes acknowledgements along with claims, while the source has no backlog."""
 
     async def renew(self, rows: Sequence[PostgresDelivery]) -> Collection[RowId]:
         return await self._upkeep.renew(rows, self._lease)
@@ -63,6 +66,8 @@ class MessageTable:
         return ended, locked
 
     async def finish(self, rows: Sequence[PostgresDelivery]) -> int:
+        if self.exchange is not None and (count := await self.exchange.finish(rows, self.member or ())) is not None:
+            return count
         if self.member is None:
             return await self._role.count(self._sql.ack, *_claimed(rows))
         return await self._role.count(self._sql.ack_ordered, *_claimed(rows), *self.member)

@@ -27,6 +27,7 @@ from streamfw_postgres.schema.identifiers import DEFAULT_SCHEMA, placed
 from streamfw_postgres.schema.members import SHARD_SQL
 from streamfw_postgres.schema.row_states import HOLDS_SQL, LOCKS_SQL, TAKEN_SQL
 
+from . import combined_statements as combined
 from . import keyed_statements as keyed
 
 __all__ = ["ABANDONED", "ENDED", "LAST", "NOT_PAUSED", "SETTLE_OTHERS", "Statements"]
@@ -255,6 +256,7 @@ class Statements:
 
         self.claim = made(_CLAIM, not_paused=NOT_PAUSED, free=_FREE, leased=_LEASE, columns=_COLUMNS)
         self.claim_ordered = made(keyed.CLAIM, leased=_LEASE, columns=_COLUMNS, m="10", n="11", k="13")
+        self.combined, self.combined_ordered = made(combined.CLAIM), made(combined.CLAIM_ORDERED)
         self.put_back = made(keyed.PUT_BACK, ours=keyed.OF_MEMBER)
         self.end_holds = made(keyed.END_HOLDS, n="2")
         self.neighbours = made(_NEIGHBOURS)

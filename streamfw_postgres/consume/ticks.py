@@ -63,6 +63,10 @@ class Ticks:
         """True while walks are quick."""
         return self._slow < _MOST_SLOW
 
+    def walk_was_short(self) -> None:
+        """Note that a claim has met few dead rows. So slow ticks were those of a busy machine."""
+        self._slow = 0
+
     def resume(self) -> None:
         """Stop resting. The next tick takes the place of the next poll."""
         if self.resting:

@@ -7,7 +7,7 @@ The commit of a caller's transaction notifies by a trigger: see `schema.wakes`.
 
 The payload is a kind and a queue. ``n`` means new messages, ``c`` a commit of delayed or old ones, and ``d`` that a
 delayed or returned message is available. Then follows ``=name``, or ``#sha256`` if the name is too long for a payload
-(8,000 bytes). ``p=`` means that commits to any queue may be silent for now. ``t=`` belongs to `sessions.turns`.
+(8,000 bytes). ``p=`` means that commits to any queue may be silent for now. Older releases send ``t=``.
 """
 
 from __future__ import annotations
@@ -39,8 +39,6 @@ CHECK_EVERY, CHECK_WITHIN = 5.0, 5.0
 JUMP = 10.0  # seconds; smaller changes of the server's clock have no noticeable effect
 _HEAD_START = 0.002  # seconds
 _LONGEST_NAME = 7000
-# Seconds between the polls after ``p=``. The first is for commits that were under way, and the others double.
-_FIRST_ECHO, _SECOND_ECHO, _LAST_ECHO = 0.004, 0.06, 2.0
 _NOTIFY = "select pg_notify($1, p) from unnest($2::text[]) p"
 _NOTIFY_OWNERS = """
 select pg_notify($1 || case when c.owner_token = -1 then {schema}.owner_of(c.id, u.key) else '' end, u.payload)
@@ -204,22 +202,22 @@ class Listener:
     """Listens for notifications on its own connection. Reconnects, checks itself regularly, and wakes all sources after
     a gap.
 
-    The check also reads the server's clock. `turned_back` is called with the seconds by which it was set back. `poll`
-    looks at all idle queues. `channels`: that of the schema, and that of this connection.
+    The check also reads the server's clock. `turned_back` is called with the seconds by which it was set back.
+    `crowded` is called for ``p=``. `channels`: that of the line, that of the schema, and that of this connection.
     """
 
     def __init__(
         self,
         role: DedicatedConnection,
-        channels: tuple[str, str],
+        channels: tuple[str, str, str],
+        poll: float,
         wakes: Wakes,
         line: Line,
         is_own: Callable[[int], bool],
         turned_back: Callable[[float], Awaitable[None]],
-        poll: Callable[[], None],
+        crowded: Callable[[], None],
     ) -> None:
-        self._poll = poll
-        self._echo: asyncio.TimerHandle | None = None
+        self._poll, self._crowded = poll, crowded
         self._clock, self._turned_back = ServerClock(), turned_back
         self._role = role
         self._channels, self._wakes, self._line = channels, wakes, line
@@ -230,12 +228,12 @@ class Listener:
 
     def _new_turns(self) -> Turns:
         wakes, members = self._wakes, self._line.members
-        return Turns(
-            self._role, self._line, self._channels, lambda: wakes.has_more(members), lambda: wakes.all(members)
-        )
+        return Turns(self._role, self._line, self._channels, self._poll, lambda: wakes.has_more(members), wakes.all)
 
     def start(self) -> None:
         """Start listening. Subscribers need not wait for it, because they also poll."""
+        if self._turns.channels != self._channels:  # the new source may need all
+            self._line.changed.set()
         if self._task is None:
             self._task = asyncio.create_task(self._run(), name="streamfw listen")
 
@@ -250,7 +248,7 @@ class Listener:
             except BrokerError:
                 pause = min(5.0, pause * 2)
             self._role.terminate()  # which releases its place in the line
-            self._line.step_out()
+            self._line.leave()
             self.listening.clear()
             await asyncio.sleep(pause * random.uniform(0.5, 1.0))
 
@@ -277,36 +275,24 @@ class Listener:
                 await self._turns.step(left)
                 continue
             check_at = time.monotonic() + CHECK_EVERY
-            # A connection that was replaced does not listen, so this returns False.
-            ask = "select $1::text <> all(array(select pg_listening_channels())), extract(epoch from now())::float8"
-            deaf, now = await self._role.row(ask, self._channels[0], timeout=CHECK_WITHIN)
+            # A connection that was replaced does not listen.
+            ask = "select count(*), extract(epoch from now())::float8 from pg_listening_channels()"
+            channels, now = await self._role.row(ask, timeout=CHECK_WITHIN)
             if seconds := self._clock.turned_back(now, time.monotonic()):
                 await self._turned_back(seconds)
-            if deaf:
+            if channels < len(self._turns.channels):
                 return
 
-    def _heard(self, _connection: object, pid: int, _channel: str, payload: object) -> None:
-        self._turns.heard(str(payload), pid)
+    def _heard(self, _connection: object, pid: int, channel: str, payload: object) -> None:
+        self._turns.heard(channel, str(payload), pid)
         if payload == "p=":
-            self._poll_again(_FIRST_ECHO)
-        elif not self._is_own(pid):  # our own publishers have already woken the sources
+            self._crowded()
+        elif channel != self._channels[0] and not self._is_own(pid):  # our own publishers have woken the sources
             self._wakes.heard(str(payload), self._line.asleep)
-
-    def _poll_again(self, pause: float) -> None:
-        """Poll now, and after growing pauses, because silent commits may end later."""
-        self._poll()
-        if self._echo is not None:
-            self._echo.cancel()
-        if pause < _LAST_ECHO:
-            self._echo = asyncio.get_running_loop().call_later(pause, self._poll_again, max(2 * pause, _SECOND_ECHO))
 
     async def close(self) -> None:
         """Stop listening, and close the connection."""
         task, self._task = self._task, None
         if task is not None:
-            if self._turns.deaf:  # or it would wait for the server to cancel its statement
-                self._role.terminate()
             await ended((task,))
         await self._role.close()
-        if self._echo is not None:
-            self._echo.cancel()

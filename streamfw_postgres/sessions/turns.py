@@ -1,21 +1,27 @@
-"""Elects the first of a `Line` by an advisory lock on the listening session.
+"""Elects the first of a `Line` by advisory locks on the listening session. No statement waits for a lock.
 
 Theory of operation
-    The first holds the lock, which has the line's name. All hold a shared lock of another name, by which the first
-    knows of the others. A process that joins or steps out notifies ``t=name``, and those that stand by try the lock.
-    The server releases it when the first is killed, and ends the session of a suspended one (`IDLE`).
+    The first holds one lock, and the *second* another. All hold a shared lock, by which they know of each other. Each
+    looks at these locks once per poll, and when a process that joins, leaves or takes over *calls* on a channel of its
+    own. The server releases the locks of a killed process, and ends the session of a suspended one (`IDLE`).
+
+    The second follows the first after `TURN` seconds, or when the first gives way. A process that has had a turn
+    lately leaves the second place to the others for a while, so the turn goes round.
 
     The server wakes every listening session of a database for each notification, whatever its channel. So under steady
-    traffic a process that stands by stops listening, and waits for the lock itself. It cannot if it has other sources,
-    such as ordered ones. A waiting statement has a snapshot, which delays vacuum, so each wait is short.
+    traffic the second listens only for calls, and those behind it do not listen at all. A process with sources outside
+    of the line, such as ordered ones, always listens.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
+import random
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from typing import Literal
 
 from streamfw.brokerkit.leases.line import Line
 
@@ -24,106 +30,111 @@ from .dedicated import DedicatedConnection
 __all__ = ["IDLE", "Turns"]
 
 IDLE = {"idle_session_timeout": "15s"}
-CALM = 1.0  # seconds out of the line, at least
-STEADY = 20  # notifications between two tries, from which a process stops listening
-_DEAF = 30.0  # seconds until it listens again, in case the traffic has ended
+TURN, _LATELY = 10.0, 120.0  # seconds
+STEADY = 20  # notifications between two looks, from which a process listens less
 
-# Locks with two keys, because the advisory form has those with one.
-_CALL = "select pg_advisory_unlock_all(), pg_advisory_lock_shared($1::int, ~$2::int), pg_notify($3, $4)"
-_TRY = "select pg_try_advisory_lock($1::int, $2::int), not pg_try_advisory_xact_lock($1::int, ~$2::int)"
-# The server logs neither an error that is caught, nor a wait that is shorter than `deadlock_timeout`, by default 1 s.
-_WAIT = """do $$ begin -- streamfw: standing by for another replica
-set local lock_timeout = '900ms'; perform pg_advisory_xact_lock({0}, {1});
-exception when lock_not_available then end $$;
-select where pg_try_advisory_lock({0}, {1})"""
-
-
-def _keys(name: int) -> tuple[int, int]:
-    return divmod(name, 2**31)
+# Locks with two keys, because the advisory form has those with one. A session's own locks do not hinder it.
+_LOOK = """select not pg_try_advisory_xact_lock_shared($1::int, $2::int),
+  not pg_try_advisory_xact_lock_shared(~$1::int, $2::int), not pg_try_advisory_xact_lock($1::int, ~$2::int)"""
+_JOIN = "select pg_advisory_unlock_all(), pg_advisory_lock_shared($1::int, ~$2::int), pg_notify($3, $4)"
+_LEAVE = "select pg_advisory_unlock_all(), pg_notify($1, $2)"
+_SECOND = "select where pg_try_advisory_lock(~$1::int, $2::int)"
+_FIRST = """select pg_notify($3, $4), case when $5 then pg_advisory_unlock(~$1::int, $2::int) end
+where pg_try_advisory_lock($1::int, $2::int)"""
 
 
 class Turns:
-    """Moves one session through the places of a line.
+    """Moves one session through the places of a line. `channels`: those that it listens to, the one for calls first.
 
-    `needs_all`: returns whether sources outside of the line need notifications. `missed` is called for those sources
-    when some may have been missed.
+    `needs_all`: returns whether sources outside of the line need notifications. `missed` is called when some may have
+    been missed.
     """
 
     def __init__(
         self,
         role: DedicatedConnection,
         line: Line,
-        channels: tuple[str, str],
+        channels: tuple[str, ...],
+        poll: float,
         needs_all: Callable[[], bool],
         missed: Callable[[], None],
     ) -> None:
-        self._role, self._line, self._channels, self._needs_all, self._missed = role, line, channels, needs_all, missed
-        self._joined: int | None = None  # the name of the line that the server knows us in
-        self._join_at = time.monotonic() + CALM
-        self._called = False
+        self._role, self._line, self._poll, self._needs_all, self._missed = role, line, poll, needs_all, missed
+        self._all = self.channels = channels
+        self.place: Literal["first", "second"] | None = None
+        self._name: int | None = None  # of the line that the server knows us in
+        self._joined_at = self._look_at = self._second_seen_at = 0.0
+        self._turn_ends = -math.inf
         self._heard = 0
-        self.deaf = False
 
-    def heard(self, payload: str, pid: int) -> None:
+    def heard(self, channel: str, payload: str, pid: int) -> None:
         """Note a notification."""
-        line = self._line
-        if payload.startswith("t="):
-            if line.place != "out" and payload == f"t={line.name}" and pid != self._role.pid:
-                self._called = True
-                line.changed.set()
-        elif line.place == "standing by":
+        if channel == self._all[0]:
+            if payload == str(self._name) and pid != self._role.pid:
+                self._line.changed.set()
+        elif self._line.stands_by:
             self._heard += 1
             if self._heard == STEADY and not self._needs_all():
-                line.changed.set()
+                self._line.changed.set()
 
     async def step(self, seconds: float) -> None:
-        """Wait for a change, at most `seconds`, and act on it. Raises `BrokerError`."""
-        line, self._heard = self._line, 0
-        if self._joined is None:
-            if await self._changes_within(min(self._join_at - time.monotonic(), seconds)):
-                self._join_at = time.monotonic() + CALM
-            if time.monotonic() < self._join_at:
-                return
-            self._join_at = time.monotonic() + CALM
-            if line.is_free:
-                self._joined, line.place = line.name, "joining"
-                await self._call(self._joined)
-                await self._try(self._joined)
-            return
-        await self._changes_within(seconds)
-        called, self._called = self._called, False
-        if line.place == "standing by" and self._heard >= STEADY and not self._needs_all():
-            await self._wait_deaf(self._joined)
-        if line.place == "out":
-            await self._call(self._joined)
-            self._joined, self._join_at = None, time.monotonic() + CALM
-        elif called or line.has_others:
-            await self._try(self._joined)
-
-    async def _changes_within(self, seconds: float) -> bool:
-        changed = self._line.changed
+        """Wait for a change or the next look, at most `seconds`, and act on it. Raises `BrokerError`."""
+        line = self._line
         with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await changed.wait()
-        was_set = changed.is_set()
-        changed.clear()
-        return was_set
+            async with asyncio.timeout(min(seconds, self._look_at - time.monotonic() + 0.001)):
+                await line.changed.wait()
+        if not line.changed.is_set() and time.monotonic() < self._look_at:
+            return
+        line.changed.clear()
+        if self._name is not None and self._joined_at < line.joins_at:
+            await self._role.fetch(_LEAVE, self._all[0], str(self._name))
+            self._name = self.place = None
+        if line.members and time.monotonic() >= line.joins_at:
+            await self._listen(has_second=await self._look())
+        else:
+            self._look_at = line.joins_at if line.members else math.inf
+            await self._listen(has_second=False)
 
-    async def _call(self, name: int) -> None:
-        await self._role.fetch(_CALL, *_keys(name), self._channels[0], f"t={name}")
+    async def _look(self) -> bool:
+        """Join, give up or take a place. Return whether another process is the second."""
+        line, role, now = self._line, self._role, time.monotonic()
+        is_new, fit = self._name is None, now >= line.fit_at
+        if self._name is None:
+            self._name, self._joined_at, self._second_seen_at = line.name, now, now
+        keys, call = divmod(self._name, 2**31), (self._all[0], str(self._name))
+        if is_new or (self.place is not None and not fit):
+            await role.fetch(_JOIN, *keys, *call)
+            self.place = None
+        has_first, has_second, has_others = await role.row(_LOOK, *keys)
+        if has_second:
+            self._second_seen_at = now
+        if self.place == "first" and has_second and now >= self._turn_ends:
+            await role.fetch(_JOIN, *keys, *call)
+            self.place = None
+        elif fit and self.place != "first" and not (has_first or has_second):
+            if await role.count(_FIRST, *keys, *call, self.place == "second"):
+                self.place, self._turn_ends = "first", now + TURN
+        elif fit and self.place is None and not has_second:
+            waits = now < self._turn_ends + _LATELY and now < self._second_seen_at + 2 * self._poll
+            if not waits and await role.count(_SECOND, *keys):
+                self.place = "second"
+                line.changed.set()  # the first may have left meanwhile
+        line.seen(has_first, has_others or has_first or has_second)
+        self._look_at = now + self._poll * random.uniform(0.8, 0.95)
+        if self.place == "first":
+            self._look_at = max(self._look_at, self._turn_ends) if line.has_others else math.inf
+        return bool(has_second)
 
-    async def _try(self, name: int) -> None:
-        first, others = await self._role.row(_TRY, *_keys(name))
-        if self._line.place != "out":
-            self._line.elected(first, others)
-
-    async def _wait_deaf(self, name: int) -> None:
-        until = time.monotonic() + _DEAF
-        await self._role.run(lambda session: session.execute("unlisten *"))
-        self.deaf = True
-        while self._line.place != "out" and not self._needs_all() and time.monotonic() < until:
-            if await self._role.count(_WAIT.format(*_keys(name))):
-                break
-        self.deaf = False
-        await self._role.run(lambda session: session.execute("".join(f"listen {one};" for one in self._channels)))
-        self._missed()
+    async def _listen(self, has_second: bool) -> None:
+        heard, self._heard = self._heard, 0
+        wanted = self._all
+        if self._line.stands_by and (heard >= STEADY or self.channels != self._all) and not self._needs_all():
+            wanted = self._all[:1] if self.place or (self.channels and not has_second) else ()
+        if wanted != self.channels:
+            script = "unlisten *;" + "".join(f"listen {one};" for one in wanted)
+            await self._role.run(lambda session: session.execute(script))
+            if len(wanted) > len(self.channels):
+                self._line.changed.set()  # for a call that it has missed
+            self.channels = wanted
+            if wanted == self._all:
+                self._missed()

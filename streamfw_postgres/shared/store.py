@@ -26,7 +26,7 @@ from streamfw.shared.inspection import inspecting, retries_in, status_of, waitin
 from streamfw.shared.source import SharedSources
 from streamfw.sqs.contracts import GROUP as SQS_GROUP
 from streamfw_postgres.admin.administration import PostgresAdministration
-from streamfw_postgres.consume.polling import Poller
+from streamfw_postgres.consume.polling import Poll, Poller
 from streamfw_postgres.errors import is_locked
 from streamfw_postgres.log.options import Log
 from streamfw_postgres.log.reading import OpenLog
@@ -64,11 +64,12 @@ class _Watcher:
     def __init__(self, woken: Callable[[], None], intake: int | None) -> None:
         self._woken, self._intake = woken, intake
 
-    def to_poll(self, asked: bool) -> tuple[int, None, bool] | None:
-        return (self._intake, None, False) if asked and self._intake is not None else None
+    def to_poll(self, asked: bool) -> Poll | None:
+        return Poll(self._intake, None, False) if asked and self._intake is not None else None
 
-    def polled(self, ready: bool) -> None:
+    def polled(self, ready: bool, more: bool) -> bool:
         self._woken()
+        return False
 
     def wake(self, after: float = 0.0, rescan: bool = False) -> None:
         self._woken()

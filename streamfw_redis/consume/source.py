@@ -16,6 +16,7 @@ from typing import TypeAlias, cast
 
 from streamfw.broker import Health, Subscription
 from streamfw.brokerkit.leases.claims import Claimed, Claims
+from streamfw.brokerkit.leases.line import CALM
 from streamfw.brokerkit.leases.outcomes import Outcomes
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.leases.source import Home, TableSource
@@ -25,7 +26,7 @@ from streamfw_redis.layout import content_of, text
 from streamfw_redis.settings import Settings
 
 from . import scripts
-from .standby import LOSSES, Standby
+from .standby import LOSSES, POLLS, Standby
 from .table import Entry, Pending
 from .watcher import Watcher, positions_of
 
@@ -138,6 +139,7 @@ class StreamSource(TableSource[Entry]):
         self._watcher, self._standby, self._pending = watcher, standby, Pending(client, subscription, settings)
         self._last_ids: Sequence[bytes] = ()  # the group's, at the last claim
         self._losses = 0  # claims in a row which have found that another process was first
+        self._fit_at = 0.0  # until then it stands by, because its handlers fail
         super().__init__(home, subscription, self._pending, term_of(settings.lease), settings.poll)
         self._pending.out = self.out
         self._claimer = StreamClaims(self._pending, self._outcomes, subscription, settings)
@@ -171,7 +173,7 @@ class StreamSource(TableSource[Entry]):
         if last_ids and not self._stopped:
             stream, own, *_, returned = self._pending.keys
             positions = positions_of((stream, own, returned), last_ids)
-            if self._losses < LOSSES:
+            if self._losses < LOSSES and time.monotonic() >= self._fit_at:
                 self._watcher.watch(self.wake, positions)
             else:
                 self._watcher.forget(self.wake)
@@ -181,9 +183,11 @@ class StreamSource(TableSource[Entry]):
         """Ordered sources do not race: one has the turn."""
         has_moved = bool(self._last_ids) and last_ids != self._last_ids
         if has_moved and not has_claimed and self.subscription.ordered_by is None:
-            self._losses += 1
+            self._losses = (self._losses + 1) % (LOSSES + POLLS)
         else:
             self._losses = 0
+        if self._has_others and self.keeps_failing():
+            self._fit_at = time.monotonic() + CALM
         self._last_ids = last_ids
         self._standby.forget(self._race_again)
 

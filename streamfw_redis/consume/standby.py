@@ -5,7 +5,8 @@ Theory of operation
     blocking read, and one plain ``XREAD`` for all such sources looks for their entries every `LOOK` seconds.
 
     Finished entries are trimmed, so the look finds only entries that wait or are in work. Then the winner is busy, slow
-    or gone, and the source races again. The last winner never stands by. If no entry comes for a poll, nobody does.
+    or gone, and the source races again. It also does after `POLLS` polls, so that every replica gets work. If no entry
+    comes for a poll, nobody stands by. The last winner stands by only while its handlers fail.
 """
 
 from __future__ import annotations
@@ -20,9 +21,10 @@ from streamfw_redis.client import Client
 
 from .watcher import Positions, earliest, first_entries
 
-__all__ = ["LOSSES", "Standby"]
+__all__ = ["LOSSES", "POLLS", "Standby"]
 
 LOSSES: Final = 2
+POLLS: Final = 5
 LOOK = 0.08
 _Call: TypeAlias = Callable[[], None]
 

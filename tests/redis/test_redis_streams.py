@@ -313,6 +313,31 @@ async def test_a_source_that_keeps_losing_is_not_woken_by_entries(own_redis, cli
         assert bodies(await one.take(1)) == [b"1"]
 
 
+async def test_a_source_that_stands_by_races_again_after_some_polls(own_redis, client, monkeypatch):
+    monkeypatch.setattr(standby, "LOOK", 600)
+    async with member(own_redis, settings={"poll": 600}) as one:
+        await let_it_stand_by(one, client)
+        for polls in range(standby.POLLS):
+            await eventually(lambda: one.source._losses == standby.LOSSES + polls)  # noqa: B023
+            lose_to_a_rival(client)
+            one.source.wake()
+        await eventually(lambda: not one.connection._standby._positions)
+
+
+@pytest.mark.parametrize("alone", [False, True])
+async def test_a_winner_that_keeps_failing_stands_by_unless_it_is_alone(own_redis, client, alone):
+    async with member(own_redis) as other:
+        if alone:
+            await other.close()
+        async with member(own_redis, settings={"poll": 600}) as one:
+            one.source.pump.results = (0, 3)
+            await one.expect_nothing(0)
+            await eventually(lambda: one.connection._standby._positions or one.connection._watcher._positions)
+            assert bool(one.connection._standby._positions) != alone
+            client.xadd("orders", {"body": "1"})
+            assert bodies(await one.take(1)) == [b"1"]
+
+
 @pytest.mark.parametrize("left", ["a new entry", "a returned entry", "an entry after a cut"])
 async def test_a_source_that_stands_by_takes_what_the_others_leave(own_redis, client, left):
     async with member(own_redis) as other:

@@ -1,42 +1,36 @@
 """Decides which replica answers wake-ups, so that a message costs the same however many replicas wait for it.
 
 Theory of operation
-    Processes with the same subscriptions form a line. Each has one of three places, unless it is just joining:
+    Processes with the same subscriptions form a line. The back end elects a *first* for one turn. While there is one,
+    the others *stand by*: they answer no wake-ups, and only their polls find what the first has left. Without a first,
+    all answer.
 
-    - The *first* answers wake-ups. It steps out when a subscriber has no idle worker for a while, which calls the next.
-    - Those that *stand by* answer none. They still poll, and so find what a killed or suspended first has left.
-    - Those that are *out* answer wake-ups as if there were no line. They come back when all their subscribers are free.
+    A process watches itself while it has messages. For `CALM` seconds it cannot be the first if
 
-    So each process with an idle worker either answers wake-ups, or stands behind one that has idle workers for all
-    queues. While other processes exist, a subscriber without an idle worker leaves new messages to them.
+    - its handlers fail. It stands by, so that the others get the messages.
+    - it is *strained*: a subscriber has no idle worker, or handlers compute. It answers wake-ups beside the first.
 
-    A place is only a hint, and two firsts just cost more. The back end elects the first.
+    So handlers that strain every process end the line. A place is only a hint, and two firsts just cost more.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
+import time
 from collections.abc import Collection
-from typing import Literal, Protocol, TypeAlias
+from typing import Protocol
 
 from streamfw.broker import Subscription
 
-__all__ = ["Line", "Member", "pause_without_worker"]
+__all__ = ["Line", "Member"]
 
-Place: TypeAlias = Literal["first", "standing by", "joining", "out"]
-SAMPLE = 0.015  # seconds between two looks at a subscriber that has got messages
-# Samples with the same messages, after which the first steps out. It takes more of them while the first only waits for
-# the server, because the claims of further processes would slow that down even more.
+CALM, JOINS_AFTER = 5.0, 1.0  # seconds after a trouble, and after the last change of the subscriptions
+SAMPLE, _SAMPLE_IF_STRAINED = 0.015, 0.1  # seconds between two looks at the subscribers that have messages
+# Samples with the same messages that strain. It takes more of them while the process only waits for the server,
+# because the claims of further processes would slow that down even more.
 _SAMPLES, _SERVER_SAMPLES = 3, 21
-
-
-def pause_without_worker(since_claim: float) -> float:
-    """Return the seconds that a source without an idle worker leaves new messages to others, until it looks again.
-
-    A worker that begins to fill a batch does not call `on_idle`, so the source cannot wait for that call alone.
-    """
-    return min(0.25, max(0.001, since_claim))
+COMPUTING = 0.1  # seconds in a row that strain, if the process uses most of a core or its timers are late
 
 
 class Member(Protocol):
@@ -48,97 +42,108 @@ class Member(Protocol):
     def wake(self, after: float = 0.0, rescan: bool = False) -> None:
         """Look for messages."""
 
-    @property
-    def has_room(self) -> bool:
-        """True if a claimed message would begin at once."""
-        ...
-
     def occupied(self) -> float | None:
         """Return None if it could begin a message now. Otherwise the time of its last claim, or -1 for a backlog."""
 
+    def has_room(self) -> bool:
+        """Return whether a claimed message would begin at once."""
+
+    def has_messages(self) -> bool:
+        """Return whether it has claimed messages that are not settled."""
+
+    def keeps_failing(self) -> bool:
+        """See `Failures.are_many`."""
+
 
 class Line:
-    """The place of one connection. `changed` is set when the back end has to look at `name` and `place`."""
+    """The place of one connection. `changed` is set when the back end has to look at it. Times are monotonic."""
 
     def __init__(self) -> None:
         self.members: dict[Member, str] = {}  # with what each reads
         self.changed = asyncio.Event()
-        self.place: Place = "out"
-        self.has_others = False
-        self._name: int | None = None
+        self.stands_by = self.has_others = False
+        self.joins_at = self.fit_at = self._strained_until = self._computing = 0.0
         self._watched: dict[Member, tuple[float | None, int]] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     @property
     def name(self) -> int:
-        """62 bits that are the same in all processes with these subscriptions."""
-        if self._name is None:
-            all_read = sorted(self.members.values())
-            self._name = int.from_bytes(hashlib.sha256(repr(all_read).encode()).digest()[:8]) >> 2
-        return self._name
-
-    @property
-    def is_free(self) -> bool:
-        """True if there are subscribers, and each could begin a message now."""
-        return bool(self.members) and all(member.occupied() is None for member in self.members)
+        """62 bits that are the same in all processes with these subscriptions. Releases without turns have others."""
+        return int.from_bytes(hashlib.sha256(f"turns {sorted(self.members.values())}".encode()).digest()[:8]) >> 2
 
     @property
     def asleep(self) -> Collection[Member]:
         """The sources that wake-ups from other processes must pass over."""
-        return self.members if self.place == "standing by" else ()
+        return self.members if self.stands_by else ()
 
     def add(self, member: Member, where: str) -> None:
-        """Add a source. The process then belongs to another line. `where` tells apart equal subscriptions that read
-        different rows."""
+        """Add a source. `where` tells apart equal subscriptions that read different rows."""
         one = member.subscription
         self.members[member] = repr((where, one.name, one.group, one.source))
         member.line = self
-        self._renamed()
+        self.leave()
 
     def discard(self, member: Member) -> None:
         """Remove a source."""
-        if member in self.members:
-            del self.members[member]
-            self._renamed()
+        if self.members.pop(member, None):
+            self.leave()
 
-    def _renamed(self) -> None:
-        self._name, self.has_others = None, False
-        self.step_out()
-
-    def elected(self, first: bool, has_others: bool) -> None:
-        """Take a place in the line."""
-        self.has_others = has_others or not first
-        self._move("first" if first else "standing by")
-        for member in self.members:
-            self.watch(member)
-
-    def _move(self, place: Place) -> None:
-        wakes_up = self.place == "standing by" and place != self.place
-        self.place = place
-        for member in self.members if wakes_up else ():
-            member.wake(rescan=True)
-
-    def step_out(self) -> None:
-        """Answer wake-ups from now on, and let the back end call the next process."""
-        self._move("out")
+    def leave(self) -> None:
+        """Answer wake-ups, and join anew after a while."""
+        self.joins_at = time.monotonic() + JOINS_AFTER
+        self.seen(another_is_first=False, has_others=False)
         self.changed.set()
 
-    def watch(self, member: Member) -> None:
-        """Note that a source may have become occupied."""
-        if self.has_others and self.place == "first" and member not in self._watched:
-            self._watched[member] = None, 0
-            self._timer = self._timer or asyncio.get_running_loop().call_later(SAMPLE, self._sample)
+    def seen(self, another_is_first: bool, has_others: bool) -> None:
+        """Note what the back end has found."""
+        asleep, had_others, self.has_others = self.asleep, self.has_others, has_others
+        self.stands_by = another_is_first and time.monotonic() >= max(self._strained_until, self.joins_at)
+        for member in asleep if not self.stands_by else ():
+            member.wake(rescan=True)
+        for member in self.members if not had_others else ():
+            self.watch(member)
 
-    def _sample(self) -> None:
+    def watch(self, member: Member) -> None:
+        """Note that a source may have got messages."""
+        if self.has_others:
+            self._watched.setdefault(member, (None, 0))
+            if self._timer is None:
+                now = time.monotonic()
+                pause = _SAMPLE_IF_STRAINED if now < self._strained_until else SAMPLE
+                cpu = time.process_time()
+                self._timer = asyncio.get_running_loop().call_later(pause, self._sample, now, pause, cpu)
+
+    def _sample(self, began: float, pause: float, cpu: float) -> None:
         watched, self._watched, self._timer = self._watched, {}, None
+        seconds = time.monotonic() - began
+        computes = seconds > pause + 2 * SAMPLE or time.process_time() - cpu > 0.6 * seconds
+        self._computing = self._computing + seconds if computes else 0.0
+        if self._computing >= COMPUTING:
+            self._give_way(strained=True)
         for member, (before, times) in watched.items():
-            if member not in self.members or (now := member.occupied()) is None:
-                continue
-            times = (times if now == before else 0) + (1 if member.has_room else _SERVER_SAMPLES // _SAMPLES)
-            if times < _SERVER_SAMPLES:
-                self.watch(member)
-                self._watched[member] = now, times
-            else:
-                self.step_out()
-                if now >= 0:
+            if member in self.members:
+                self._look_at(member, before, times)
+        if self._timer is None:
+            self._computing = 0.0
+
+    def _look_at(self, member: Member, before: float | None, times: int) -> None:
+        if member.keeps_failing():
+            self._give_way(strained=False)
+        if (now := member.occupied()) is not None:
+            times = (times if now == before else 0) + (1 if member.has_room() else _SERVER_SAMPLES // _SAMPLES)
+            self._watched[member] = now, times
+            if times >= _SERVER_SAMPLES:
+                if now >= 0 and time.monotonic() >= self._strained_until:
                     member.subscription.pump.give_back_unbegun()
+                self._give_way(strained=True)
+        if now is not None or member.has_messages():
+            self.watch(member)
+
+    def _give_way(self, strained: bool) -> None:
+        now = time.monotonic()
+        if now >= self.fit_at or (strained and self.stands_by):
+            self.changed.set()
+        self.fit_at = now + CALM
+        if strained:
+            self._strained_until = self.fit_at
+            self.seen(another_is_first=False, has_others=self.has_others)

@@ -19,8 +19,9 @@ from streamfw.outcome import RELEASE
 from .attempts import Attempts
 from .claims import Claimed, Claims
 from .due import DueRows, claimable
+from .failures import Failures
 from .late_successes import LostAtWork
-from .line import Line, pause_without_worker
+from .line import Line
 from .outcomes import Outcomes
 from .put_back import PutBack
 from .renewal import Renewer
@@ -28,10 +29,18 @@ from .rows import OpenRows, Row, RowId
 from .suspects import Isolation, Neighbour
 from .table import Ending, Table
 
-__all__ = ["CLOSING", "Home", "TableSource"]
+__all__ = ["CLOSING", "Home", "TableSource", "pause_without_worker"]
 
 # Seconds that closing may take if the server does not answer.
 CLOSING = 4.0
+
+
+def pause_without_worker(since_claim: float) -> float:
+    """Return the seconds that a source without an idle worker leaves new messages to others, until it looks again.
+
+    A worker that begins to fill a batch does not call `on_idle`, so the source cannot wait for that call alone.
+    """
+    return min(0.25, max(0.001, since_claim))
 
 
 class Home(Protocol):
@@ -66,6 +75,7 @@ class TableSource(Source, Generic[Row]):
         self._outcomes.ends_late = not subscription.transactional
         self._renewer = Renewer(table, self.out, lease, self.lost, self._lose_what_lapsed)
         self._attempts_of_retried = Attempts(table)
+        self._failures = Failures()
         self._signal = asyncio.Event()
         self._look = True
         self._caught_up = False  # a claim was empty, and none has left rows behind since
@@ -166,14 +176,21 @@ class TableSource(Source, Generic[Row]):
         pause = pause_without_worker(time.monotonic() - self._claimed_at)
         await self._idle(asyncio.get_running_loop().time() + pause)
 
-    @property
+    def has_messages(self) -> bool:
+        """See `Member.has_messages`."""
+        return bool(self.out.rows)
+
+    def keeps_failing(self) -> bool:
+        """See `Member.keeps_failing`."""
+        return self._failures.are_many(self.pump)
+
     def has_room(self) -> bool:
         """See `Member.has_room`."""
         return self.pump.has_idle_worker and not (self.pump.held[0] or self._stopped)
 
     def occupied(self) -> float | None:
         """See `Member.occupied`."""
-        if self.has_room and not self._owes_claim:
+        if self.has_room() and not self._owes_claim:
             return None
         return self._claimed_at if self._caught_up else -1.0
 

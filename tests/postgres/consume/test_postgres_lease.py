@@ -255,6 +255,7 @@ async def test_the_process_that_lost_a_row_and_has_it_again_keeps_it_in_its_book
     await on.publish("q", b"1")
     (old,) = await fetch(source)
     await on.expire()
+    source._share.stay_alone(3600)  # a combined claim leaves open rows alone
     source.wake(rescan=True)
     (new,) = await fetch(source)
     assert (new.id, new.attempt) == (old.id, 2)

@@ -191,6 +191,7 @@ async def test_a_member_does_not_walk_over_the_messages_of_others(on: Kit) -> No
         "select 1, 'a', g, 'x' from generate_series(1, 20000) g"
     )
     newest = await on.sql.fetchval("select max(id) from streamfw.message")
+    second.wake(1e-6)  # a tick, as after a slow poll
     await eventually(lambda: second._range_starts._lows.get(0, 0) >= newest)
     assert not waiting.done()
     await first._shards.close()  # type: ignore[union-attr]

@@ -96,6 +96,10 @@ CLAIM = (
     "int, int, bigint, float8, int, bigint[], bigint[], bigint[], bigint[]",
     f"1, 200, 42, 30, 1000000, {RANGES}, array[0]",
 )
+COMBINED = (
+    "bigint[], bigint[], int[], int[], bigint[], float8[], bigint[], bigint[]",
+    "array[2, 4], array[0], array[1, 3], array[100, 100], array[42, 43], array[30, 30], array[1000, 1000], array[1, 2]",
+)
 LOCK = ("int, int, int, bigint[], bigint[], bigint[], bigint[]", f"1, 200, 1000000, {RANGES}, array[0]", MANY)
 TAKE = "int, text[], bigint, int, {}, bigint, bool"
 PUBLISH_TYPES = "text[], text[], text[], bytea[], bytea[], int[], float8[], text[]"
@@ -110,6 +114,12 @@ STATEMENTS: dict[str, tuple[str, str, int | None]] = {
     "claim_ordered": (
         f"{CLAIM[0]}, bigint[], bigint, bigint, text[], text",
         f"{CLAIM[1]}, array[1, 2], {ALL_SHARDS}, 9, array['hot'], '3:9:5'",
+        MANY,
+    ),
+    "combined": (*COMBINED, MANY),
+    "combined_ordered": (
+        f"{COMBINED[0]}, bigint[], bigint[], int[], bigint[]",
+        f"{COMBINED[1]}, array[{ALL_SHARDS}, 7], array[9, 9], array[1], array[9]",
         MANY,
     ),
     "tick": ("int", "1", 1000),
@@ -141,6 +151,7 @@ STATEMENTS: dict[str, tuple[str, str, int | None]] = {
         "'a', 'k', null, 'x', 'q'",
         200,
     ),
+    "insert_single": ("text, text, bytea, bytea, text", "'a', 'k', null, 'x', 'q'", 200),
     "publish": (PUBLISH_TYPES, PUBLISH_VALUES, 200),
     "mark": ("bigint, bigint, int", "5, 0, 100", 60),
     "tick_journal": ("int", "1", 1000),
@@ -218,7 +229,11 @@ STATEMENTS: dict[str, tuple[str, str, int | None]] = {
     "neighbours": ("int, int", "1, 0", CALL),
     "no_neighbour": ("int", "1", CALL),
     "subscribe": ("text, text, text", "'q', 'a', 'q.dead'", CALL),
-    "poll": ("int[], bigint[], bool[], float8", "'{1, 2, 3, 4}', '{null, 255, null, 1}', '{f, f, f, f}', 1", 200),
+    "poll": (
+        "int[], bigint[], bool[], float8, bigint[]",
+        "'{1, 2, 3, 4}', '{null, 255, null, 1}', '{f, f, f, f}', 1, '{7}'",
+        200,
+    ),
     "publish_unique": (
         "text, text, text, float8, text, text, bytea, bytea, int, float8, bool, bool",
         "'q', 'key', 'replace', 0, 'new', null, null, 'x', 0, 0, true, true",

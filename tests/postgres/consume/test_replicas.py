@@ -1,12 +1,13 @@
 """A message wakes one replica of several. No poll comes within a test, unless it says so."""
 
 import asyncio
+import time
 from contextlib import AsyncExitStack
 from functools import partial
 
 import pytest
 
-from streamfw import App, Shared, subscriber
+from streamfw import App, Backoff, Shared, subscriber
 from streamfw.tables import QueueTable
 from streamfw_postgres import Log, PostgresBroker, Queue
 from streamfw_postgres.publish.notifications import Wakes, channel_of
@@ -14,7 +15,11 @@ from streamfw_postgres.sessions import turns
 from tests import helpers
 
 eventually = partial(helpers.eventually, deadline=40)  # before the poll
-SLOW = -1
+SLOW, COMPUTES = -1, -2
+WAITING = (
+    "select from pg_locks l join pg_database d on d.oid = l.database where not granted and datname = current_database()"
+)
+LINE = "streamfw.brokerkit.leases.line."
 
 
 class Replica:
@@ -22,6 +27,7 @@ class Replica:
 
     def __init__(self, url, sources, poll, options, **settings):
         self.seen, self.go_on, self.claims, self.heard = [], asyncio.Event(), 0, 0
+        self.fails = False
 
         def handler_of(source):
             @subscriber(source, **({"group": "g"} | options.get(getattr(source, "name", source), {})))
@@ -29,6 +35,10 @@ class Replica:
                 self.seen.append(number)
                 if number == SLOW:
                     await self.go_on.wait()
+                if number == COMPUTES:
+                    time.sleep(0.15)  # noqa: ASYNC251
+                if self.fails:
+                    raise OSError("the disk is full")
 
             return handle
 
@@ -52,6 +62,10 @@ class Replica:
         heard(payload, but)
 
     @property
+    def place(self):
+        return self.listener._turns.place or "waiting"
+
+    @property
     def rests(self):
         return all(s._ticks.resting and s._signal._waiters and not s._look for s in self.sources)
 
@@ -68,11 +82,12 @@ class Service:
             self.stack.callback(one.go_on.set)
         self.replicas += new
         if new[0].line.members:
-            places = ["first", *["standing by"] * (count - 1)]
-            await eventually(lambda: sorted(one.line.place for one in new) == places)
+            places = ["first", "second", *["waiting"] * count][:count]
+            await eventually(lambda: sorted(one.place for one in new) == places)
+            await eventually(lambda: all(one.line.stands_by for one in new if one.place != "first"))
             await eventually(lambda: all(one.line.has_others == (count > 1) for one in new))
         await eventually(lambda: all(one.rests for one in new))
-        return sorted(new, key=lambda one: one.line.place)
+        return sorted(new, key=lambda one: one.place)
 
     def total(self, name):
         return sum(getattr(one, name) for one in self.replicas)
@@ -88,7 +103,7 @@ class Service:
         await eventually(lambda: len(self.seen) == before + groups)
 
     async def until_deaf(self, replicas):
-        while not all(one.listener._turns.deaf for one in replicas):
+        while not all(len(one.listener._turns.channels) == (one.place == "second") for one in replicas):
             await self.send(0)
 
 
@@ -96,8 +111,12 @@ class Service:
 async def service(database, monkeypatch):
     monkeypatch.setattr("streamfw_postgres.connection.shared_wakes", lambda *_: Wakes())
     monkeypatch.setattr("streamfw_postgres.consume.ticks._SLOW", 60)
-    monkeypatch.setattr(turns, "CALM", 0.1)
-    monkeypatch.setattr(turns, "STEADY", 3)
+    monkeypatch.setattr("streamfw_postgres.connection.CHECK_EVERY", 0.2)  # between two looks at the line
+    monkeypatch.setattr(LINE + "JOINS_AFTER", 0.1)
+    monkeypatch.setattr(LINE + "CALM", 3600)
+    monkeypatch.setattr(LINE + "COMPUTING", 3600)  # all replicas share the process of the test
+    monkeypatch.setattr(turns, "TURN", 3600)
+    monkeypatch.setattr(turns, "STEADY", 1)
     async with AsyncExitStack() as stack:
         sql = await database.connect()
         stack.push_async_callback(sql.close)
@@ -107,7 +126,8 @@ async def service(database, monkeypatch):
 @pytest.fixture
 def patient(monkeypatch):
     """A slow machine does not count as a busy replica."""
-    monkeypatch.setattr("streamfw.brokerkit.leases.line.SAMPLE", 60)
+    monkeypatch.setattr(LINE + "_SERVER_SAMPLES", 10**9)
+    monkeypatch.setattr(LINE + "_SAMPLES", 10**9)
 
 
 @pytest.mark.parametrize("form", ["lease", "rowlock", "advisory"])
@@ -119,9 +139,50 @@ async def test_a_message_causes_one_claim_and_only_the_first_hears_of_it(service
         await service.send(number)
     assert (service.total("claims") - claims, service.total("heard") - heard) == (5, 5)
     assert not any(one.seen for one in others)
+    assert not await service.sql.fetch(WAITING)
 
 
-async def test_a_message_costs_a_claim_and_a_settlement_whatever_else_is_subscribed(service):
+async def test_the_turn_goes_round(service, patient, monkeypatch):
+    replicas = await service.start(3, "q")
+    await service.until_deaf(replicas[1:])
+    monkeypatch.setattr(turns, "TURN", 0.2)
+    turn = replicas[0].listener._turns
+    turn._turn_ends = turn._look_at = time.monotonic()
+    replicas[0].line.changed.set()
+    while not all(1 in one.seen for one in replicas):
+        await service.send(1)
+
+
+async def test_a_replica_that_keeps_failing_leaves_the_messages_to_another(service, patient):
+    first, second = await service.start(2, "q", q={"backoff": Backoff(first=3600, max=3600)})
+    for fails in (True, *[False] * 4) * 3:  # one in five is not yet many
+        first.fails = fails
+        await service.send(0)
+        await eventually(lambda: not first.sources[0].out.rows and first.line._timer is None)
+    assert (first.place, second.seen) == ("first", [])
+    first.fails = True
+    for _ in range(3):
+        await service.send(0)
+    await eventually(lambda: second.place == "first" and first.line.stands_by and not first.sources[0]._look)
+    for _ in range(5):
+        await service.send(1)
+    assert second.seen.count(1) == 5
+
+
+async def test_handlers_that_compute_end_the_line(service, patient, monkeypatch):
+    replicas = await service.start(3, "q", q={"workers": 8})
+    await service.until_deaf(replicas[1:])
+    monkeypatch.setattr(LINE + "COMPUTING", 0.1)
+    for _ in range(60):
+        await service.send(COMPUTES)
+        if not any(one.line.stands_by for one in replicas):
+            break
+    assert not any(one.line.stands_by for one in replicas)
+    await eventually(lambda: all(len(one.listener._turns.channels) == 3 for one in replicas))
+
+
+async def test_a_message_costs_a_claim_and_a_settlement_whatever_else_is_subscribed(service, monkeypatch):
+    monkeypatch.setattr("streamfw_postgres.consume.combined.DENSE", 0)
     (only,) = await service.start(1, "q", "r", "s")
     before = only.connection.sessions.statements
     for number in range(5):
@@ -134,7 +195,7 @@ async def test_a_message_costs_a_claim_and_a_settlement_whatever_else_is_subscri
 async def test_a_free_replica_begins_when_the_others_are_busy(service, deaf):
     replicas = await service.start(3, "q")
     if deaf:
-        await service.until_deaf([one for one in replicas if one.line.place == "standing by"][:1])
+        await service.until_deaf(replicas[1:])
     for number in (SLOW, SLOW, 1):
         await service.send(number)
     assert sorted(one.seen[-1] for one in replicas) == [SLOW, SLOW, 1]
@@ -149,7 +210,7 @@ async def test_slow_messages_of_one_commit_are_spread(service):
 async def test_replicas_that_are_busy_with_different_queues_serve_each_other(service):
     await service.start(2, "q", "r")
     await service.send(SLOW, "q")
-    await eventually(lambda: any(one.line.place == "first" and not one.seen for one in service.replicas))
+    await eventually(lambda: any(one.place == "first" and not one.seen for one in service.replicas))
     await service.send(SLOW, "r")
     await service.send(1, "q")
     await service.send(2, "r")
@@ -188,10 +249,11 @@ async def test_the_next_takes_over_from_a_lost_session(service, patient):
 
 async def test_the_poll_takes_over_from_a_first_that_does_nothing(service, patient):
     first, second = await service.start(2, "q", poll=0.2)
-    await first.sources[0]._claims._lock.acquire()
-    service.stack.callback(first.sources[0]._claims._lock.release)
+    for role in (first.sources[0]._claims, first.connection.exchanges.plain.role):
+        await role._lock.acquire()
+        service.stack.callback(role._lock.release)
     await service.send(1)
-    assert (second.seen, second.line.place) == ([1], "standing by")
+    assert (second.seen, second.line.stands_by) == ([1], True)
 
 
 async def test_an_ordered_message_wakes_the_owner_of_its_key_and_several_wake_all(service):
@@ -214,7 +276,7 @@ async def test_processes_that_divide_the_keys_divide_the_polls_after_silent_comm
     replicas = await service.start(3, "q", q={"ordered_by": "key"})
     await eventually(lambda: all(one.rests and one.sources[0]._shards.claimable.bit_count() == 20 for one in replicas))
     await service.sql.execute("select pg_notify($1, 'p=')", channel_of("streamfw"))
-    await eventually(lambda: [one.connection.poller._members for one in replicas] == [3, 3, 3])
+    await eventually(lambda: [one.connection.poller.members for one in replicas] == [3, 3, 3])
 
 
 async def shared_readers(service, monkeypatch, stands_by):
@@ -258,8 +320,8 @@ async def test_the_same_subscribers_in_another_schema_have_their_own_line(servic
     other = Replica(service.url, ["q"], 60, {}, schema="other")
     await other.start()
     service.stack.push_async_callback(other.exit.aclose)
-    await eventually(lambda: other.line.place in ("first", "standing by") and other.rests)
-    assert other.line.place == "first"
+    await eventually(lambda: other.place != "waiting" and other.rests)
+    assert other.place == "first"
     await service.sql.execute("select other.publish('q', '1')")
     await eventually(lambda: other.seen == [1])
 
@@ -299,13 +361,14 @@ async def test_a_killed_owner_of_keys_gets_no_wake_ups_after_its_lease(service):
     await service.send(1, key="k")
 
 
-async def test_the_first_waits_longer_for_the_server_than_for_a_worker(service, patient):
+async def test_the_first_waits_longer_for_the_server_than_for_a_worker(service, patient, monkeypatch):
     first, _ = await service.start(2, "q")
     (source,) = first.sources
-    async with source._claims._lock:
+    async with source._claims._lock, first.connection.exchanges.plain.role._lock:
         claims = first.claims
         source.wake()
         await eventually(lambda: first.claims > claims)
+        monkeypatch.setattr(LINE + "_SERVER_SAMPLES", 21)
         source.wake()
-        places = [first.line._sample() or first.line.place for _ in range(30)]
-    assert (places[10], places[-1]) == ("first", "out")
+        strained = [first.line._sample(time.monotonic(), 1, 0) or first.line.fit_at > 0 for _ in range(30)]
+    assert (strained[10], strained[-1]) == (False, True)

@@ -1,0 +1,198 @@
+"""One statement acknowledges and claims for all queues of a process that keep up with their messages.
+
+Theory of operation
+    Under steady traffic a claim finds about one row, and its round trip and commit cost ten times as much as that row.
+    So sources without a backlog hand their claims to an `Exchange`. It sends one statement at a time, with the claims
+    that have gathered. If claims follow each other closely, acknowledgements wait for the next one, at most `RIDE`.
+
+    Everything unusual goes *alone*, by the statements of its own source: a backlog, a queue with many dead rows, and
+    keys that claims must pass over. So does each part of a statement that the server has refused or has given up
+    behind a lock. That way, the trouble of one queue stays its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Sequence
+from typing import Any, NamedTuple, TypeAlias
+
+import asyncpg
+
+from streamfw.brokerkit.cancellation import ended
+from streamfw.brokerkit.signal import Signal
+from streamfw.errors import BrokerClosed, BrokerError
+from streamfw_postgres.sessions.dedicated import Cut
+from streamfw_postgres.sessions.shared import SessionPool, SharedConnection
+
+from .deliveries import PostgresDelivery
+from .polling import Poller
+from .statements import Statements
+
+__all__ = ["Asked", "Exchange", "Exchanges", "Record", "Share"]
+
+RIDE = 0.05  # seconds
+DENSE = 0.01  # mean seconds between the claims of all processes that divide the keys, below which acknowledgements wait
+LONG_WALK = 24  # pages of the index, from which a claim by range starts is cheaper
+_ALONE, _ALONE_PER_PAGE = 1.0, 0.2  # seconds until a source tries again
+Record: TypeAlias = asyncpg.Record | tuple[Any, ...]
+
+
+class Asked(NamedTuple):
+    """A claim of one queue. `open_tokens`: those of its open rows. The last two are for a source with shards."""
+
+    consumer: int
+    limit: int
+    token: int
+    lease: float
+    inline: int
+    open_tokens: Sequence[int] = ()
+    shards: int = 0
+    member: int = 0
+
+
+class _Claim(NamedTuple):
+    asked: Asked
+    answer: asyncio.Future[tuple[list[Record], int] | None]
+
+
+class _Ack(NamedTuple):
+    rows: Sequence[PostgresDelivery]
+    member: tuple[int, ...]
+    answer: asyncio.Future[int | None]
+
+
+class Exchange:
+    """Sends one kind of combined statement. Its methods return None if the caller has to go alone, and raise
+    `BrokerError` if the server cannot be reached."""
+
+    def __init__(self, pool: SessionPool, sql: str, poller: Poller, keyed: bool) -> None:
+        self.role = SharedConnection("claiming and settling", pool, patience=0.0)
+        self._sql, self._poller, self._keyed = sql, poller, keyed
+        self._claims: dict[int, _Claim] = {}
+        self._acks: list[_Ack] = []
+        self._signal = Signal()
+        self._task: asyncio.Task[None] | None = None
+        self._claimed_at, self._acks_due, self._gap = 0.0, math.inf, 1.0
+        self._closed = False
+
+    async def claim(self, asked: Asked) -> tuple[list[Record], int] | None:
+        """Return the claimed rows, and the pages of the index that the server has read."""
+        if self._closed or asked.consumer in self._claims:  # a statement does not skip the rows that it has locked
+            return None
+        claim = self._claims[asked.consumer] = _Claim(asked, asyncio.get_running_loop().create_future())
+        self._wake()
+        return await claim.answer
+
+    async def finish(self, rows: Sequence[PostgresDelivery], member: tuple[int, ...]) -> int | None:
+        """See `Table.finish`. `member`: the consumer and the token that a source with shards proves."""
+        dense = self._gap < DENSE * (self._poller.members if self._keyed else 1) or self._poller.finds_much
+        if self._closed or not (dense or self._claims):
+            return None
+        self._acks.append(ack := _Ack(rows, member, asyncio.get_running_loop().create_future()))
+        if len(self._acks) == 1:
+            self._acks_due = time.monotonic() + RIDE
+            self._wake()
+        return await ack.answer
+
+    def _wake(self) -> None:
+        self._task = self._task or asyncio.create_task(self._run(), name="streamfw combined claims")
+        self._signal.set()
+
+    async def _run(self) -> None:
+        while True:
+            now = time.monotonic()
+            if self._claims:
+                self._gap, self._claimed_at = 0.9 * self._gap + 0.1 * min(now - self._claimed_at, 0.2), now
+            elif now < self._acks_due:
+                await (self._signal.wait_for(self._acks_due - now + 0.001) if self._acks else self._signal.wait())
+                continue
+            claims = [one for one in self._claims.values() if not one.answer.done()]  # others were cancelled
+            acks = [one for one in self._acks if not one.answer.done()]
+            self._claims, self._acks, self._acks_due = {}, [], math.inf
+            try:
+                await self._exchange(claims, acks)
+            except Exception as error:
+                refused = isinstance(error.__cause__, asyncpg.PostgresError) and not isinstance(error, Cut)
+                _end([*claims, *acks], None if refused and isinstance(error, BrokerError) else error)
+            except asyncio.CancelledError:
+                _end([*claims, *acks], BrokerClosed("the connection to Postgres was closed"))
+                raise
+
+    async def _exchange(self, claims: Sequence[_Claim], acks: Sequence[_Ack]) -> None:
+        fences = {row.claim.token: ack.member for ack in acks for row in ack.rows}
+        asked = list(zip(*[one.asked for one in claims], strict=True)) or [()] * len(Asked._fields)
+        values = [[row.id for ack in acks for row in ack.rows], list(fences), *asked[:5]]
+        values.append([token for tokens in asked[5] for token in tokens])
+        if self._keyed:
+            members = list(zip(*fences.values(), strict=True)) or [(), ()]
+            values += [*asked[6:], *members]
+        *records, last = await self.role.fetch(self._sql, *values)
+        rows: dict[int, list[Record]] = {}
+        for record in records:
+            rows.setdefault(record[0], []).append(record[1:10])
+        gone = set(last[10])
+        for claim, pages in zip(claims, last[11], strict=True):
+            if not claim.answer.done():
+                claim.answer.set_result(None if pages is None else (rows.get(claim.asked.consumer, []), pages))
+        for ack in acks:
+            if not ack.answer.done():
+                ack.answer.set_result(sum([row.id in gone for row in ack.rows]))
+
+    async def close(self) -> None:
+        """Stop. Those that still wait go alone, and so learn that the connection is closed."""
+        self._closed = True
+        await ended([self._task] if self._task else [])
+        _end([*self._claims.values(), *self._acks], None)
+
+
+def _end(waiting: Sequence[_Claim | _Ack], error: Exception | None) -> None:
+    for one in waiting:
+        if one.answer.done():
+            continue
+        if error is None:
+            one.answer.set_result(None)
+        else:
+            one.answer.set_exception(error)
+
+
+class Exchanges:
+    """Those of one connection."""
+
+    def __init__(self, pool: SessionPool, statements: Statements, poller: Poller) -> None:
+        self.plain = Exchange(pool, statements.combined, poller, keyed=False)
+        self.keyed = Exchange(pool, statements.combined_ordered, poller, keyed=True)
+
+    async def close(self) -> None:
+        """Stop."""
+        await self.plain.close()
+        await self.keyed.close()
+
+
+class Share:
+    """The part of one source in an exchange. `wanted` and `used` concern its current or last claim."""
+
+    def __init__(self, exchange: Exchange) -> None:
+        self.exchange = exchange
+        self.wanted = self.used = False
+        self._alone_until = 0.0
+
+    @property
+    def is_open(self) -> bool:
+        """False for a while after the source had to go alone."""
+        return time.monotonic() >= self._alone_until
+
+    def stay_alone(self, seconds: float = _ALONE) -> None:
+        """Leave the exchange for a while."""
+        self._alone_until = max(self._alone_until, time.monotonic() + seconds)
+
+    async def claim(self, asked: Asked) -> list[Record] | None:
+        """Return the claimed rows, or None if the source has to claim alone."""
+        if (answer := await self.exchange.claim(asked)) is None:
+            return None
+        rows, pages = answer
+        if pages > LONG_WALK + len(rows) // 100:
+            self.stay_alone(min(pages * _ALONE_PER_PAGE, 60.0))
+        self.used = True
+        return rows

@@ -1,0 +1,142 @@
+"""Queues without a backlog share one statement for their claims and acknowledgements."""
+
+import asyncio
+
+import pytest
+
+from streamfw_postgres.consume import combined
+from tests.helpers import eventually
+from tests.postgres.postgres_kit import ack, bodies, fetch, kit
+
+SILENT = """insert into streamfw.message (consumer, message_id, key, body)
+select id, 'm', $2, $1 from streamfw.consumer order by id"""
+REFUSING = """
+create function refuse() returns trigger language plpgsql as $$ begin raise 'no'; end $$;
+create trigger refuse before update on streamfw.message for each row when (new.consumer = 1)
+  execute function refuse()"""
+
+
+@pytest.fixture
+async def on(database, monkeypatch):
+    """No poll comes, the traffic counts as dense, and acknowledgements wait for the next claim."""
+    for name in ("RIDE", "DENSE"):
+        monkeypatch.setattr(combined, name, 3600)
+    monkeypatch.setattr("streamfw_postgres.consume.ticks._SLOW", 3600)
+    async with kit(database, poll=60, lease=3600) as made:
+        yield made
+
+
+async def waiting(on, count, order):
+    """Return sources that have found nothing, and their fetches."""
+    sources = [await on.open(f"q{number}", ordered_by=order) for number in range(count)]
+    fetches = asyncio.gather(*map(fetch, sources))
+    await on.connection._listener.listening.wait()
+
+    async def is_quiet():
+        before = on.connection.sent
+        await asyncio.sleep(0.2)
+        return on.connection.sent == before and all(s._ticks.resting and s._caught_up for s in sources)
+
+    await eventually(is_quiet)
+    return sources, fetches
+
+
+async def arrive(on, sources, body, key="k"):
+    await on.sql.execute(SILENT, body, key)
+    for source in sources:
+        source.wake()
+
+
+async def acknowledging(on, sources, claimed):
+    acks = asyncio.gather(*map(ack, sources, claimed))
+    await eventually(lambda: len(sources[0]._share.exchange._acks) == len(sources))
+    return acks
+
+
+@pytest.mark.parametrize("order", [None, "key"])
+async def test_a_poll_and_one_statement_serve_all_queues(on, order):
+    sources, fetches = await waiting(on, 5, order)
+    before = on.connection.sessions.statements
+    await arrive(on, sources, b"1")
+    acks = await acknowledging(on, sources, await fetches)
+    assert on.connection.sessions.statements - before == 1
+
+    fetches = asyncio.gather(*map(fetch, sources))
+    await on.sql.execute(SILENT, b"2", "k")
+    on.connection.poller.soon()
+    assert [bodies(got) for got in await fetches] == [[b"2"]] * 5
+    assert await acks == [()] * 5
+    assert (on.connection.sessions.statements - before, await on.count()) == (3, 5)
+
+
+@pytest.mark.parametrize("order", [None, "key"])
+async def test_a_locked_acknowledgement_holds_up_no_other_queue(on, order, monkeypatch):
+    monkeypatch.setattr("streamfw_postgres.consume.queue_source.LOCK_TIMEOUT", 3600)
+    sources, fetches = await waiting(on, 2, order)
+    await arrive(on, sources, b"1")
+    acks = await acknowledging(on, sources, await fetches)
+    await on.sql.execute(SILENT, b"2", "k")
+    async with on.sql.transaction():
+        await on.sql.execute("select from streamfw.message where id = 1 for update")
+        sources[1].wake()
+        assert bodies(await fetch(sources[1])) == [b"2"]
+        await eventually(lambda: len(sources[1].out.rows) == 1)
+        assert not acks.done()
+    assert await acks == [(), ()]
+
+
+async def test_the_error_of_one_queue_is_its_own(on):
+    sources = [await on.open(f"q{number}") for number in range(2)]
+    refused, other = (asyncio.create_task(fetch(source)) for source in sources)
+    await eventually(lambda: all(source._caught_up for source in sources))
+    await on.sql.execute(REFUSING)
+    await arrive(on, sources, b"1")
+    assert bodies(await other) == [b"1"]
+    with pytest.raises(Exception, match="no"):
+        await refused
+
+
+async def test_two_sources_of_one_group_never_get_the_same_row(on):
+    sources = [await on.open("q"), await on.open("q")]
+    fetches = [asyncio.create_task(fetch(source, 2)) for source in sources]
+    await eventually(lambda: all(source._caught_up for source in sources))
+    await on.publish("q", b"1", b"2", b"3")
+    assert sorted(body for got in await asyncio.gather(*fetches) for body in bodies(got)) == [b"1", b"2", b"3"]
+
+
+async def test_no_row_overtakes_a_locked_one_of_its_key(on):
+    (source,), fetches = await waiting(on, 1, "key")
+    for body, key in ((b"a1", "a"), (b"a2", "a"), (b"b1", "b")):
+        await on.sql.execute(SILENT, body, key)
+    async with on.sql.transaction():
+        await on.sql.execute("select from streamfw.message where id = 1 for update")
+        source.wake()
+        assert bodies(*await fetches) == [b"b1"]
+    source.wake(1e-6)
+    assert bodies(await fetch(source)) == [b"a1", b"a2"]
+
+
+async def test_a_former_member_claims_and_acknowledges_nothing(on):
+    (source,), fetches = await waiting(on, 1, "key")
+    await arrive(on, [source], b"1")
+    (rows,) = await fetches
+    await on.sql.execute("delete from streamfw.member")
+    await on.sql.execute(SILENT, b"2", "k")
+    exchange, (consumer, member) = source._share.exchange, source._shards.member
+    asked = combined.Asked(consumer, 10, 1, 30, 100, (), source._shards.claimable, member)
+    assert await asyncio.gather(exchange.finish(rows, (consumer, member)), exchange.claim(asked)) == [0, None]
+    assert [row[0] for row in await on.rows("attempt")] == [1, 0]
+
+
+async def test_a_queue_with_many_dead_rows_claims_alone(on, monkeypatch):
+    monkeypatch.setattr(combined, "_ALONE_PER_PAGE", 3600)
+    sources, fetches = await waiting(on, 2, None)
+    await on.sql.execute(
+        "insert into streamfw.message (consumer, message_id, body) select 1, '', '' from generate_series(1, 15000); "
+        "delete from streamfw.message"
+    )
+    await arrive(on, sources, b"1")
+    await fetches
+    await arrive(on, sources, b"2")
+    assert [bodies(await fetch(source)) for source in sources] == [[b"2"]] * 2
+    assert [source._share.used for source in sources] == [False, True]
