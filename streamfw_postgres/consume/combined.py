@@ -5,6 +5,9 @@ Theory of operation
     So sources without a backlog hand their claims to an `Exchange`. It sends one statement at a time, with the claims
     that have gathered. If claims follow each other closely, acknowledgements wait for the next one, at most `RIDE`.
 
+    Processes that divide the keys also divide the server's time: each rests after a statement in proportion to its
+    duration. So their claims grow instead of multiplying when the server becomes busy.
+
     Everything unusual goes *alone*, by the statements of its own source: a backlog, a queue with many dead rows, and
     keys that claims must pass over. So does each part of a statement that the server has refused or has given up
     behind a lock. That way, the trouble of one queue stays its own.
@@ -34,8 +37,9 @@ __all__ = ["Asked", "Exchange", "Exchanges", "Record", "Share"]
 
 RIDE = 0.05  # seconds
 DENSE = 0.01  # mean seconds between the claims of all processes that divide the keys, below which acknowledgements wait
+_REST, _LONGEST_REST = 0.5, 0.05  # the share of a statement's duration that it leaves to each other member, and seconds
 LONG_WALK = 24  # pages of the index, from which a claim by range starts is cheaper
-_ALONE, _ALONE_PER_PAGE = 1.0, 0.2  # seconds until a source tries again
+_ALONE, _ALONE_PER_PAGE, _LONGEST_ALONE = 1.0, 0.2, 120.0  # seconds until a source tries again
 Record: TypeAlias = asyncpg.Record | tuple[Any, ...]
 
 
@@ -75,6 +79,7 @@ class Exchange:
         self._signal = Signal()
         self._task: asyncio.Task[None] | None = None
         self._claimed_at, self._acks_due, self._gap = 0.0, math.inf, 1.0
+        self._timer: asyncio.TimerHandle | None = None
         self._closed = False
 
     async def claim(self, asked: Asked) -> tuple[list[Record], int] | None:
@@ -87,26 +92,40 @@ class Exchange:
 
     async def finish(self, rows: Sequence[PostgresDelivery], member: tuple[int, ...]) -> int | None:
         """See `Table.finish`. `member`: the consumer and the token that a source with shards proves."""
-        dense = self._gap < DENSE * (self._poller.members if self._keyed else 1) or self._poller.finds_much
+        dense = self._gap < DENSE * self._members or self._poller.finds_much
         if self._closed or not (dense or self._claims):
             return None
         self._acks.append(ack := _Ack(rows, member, asyncio.get_running_loop().create_future()))
         if len(self._acks) == 1:
             self._acks_due = time.monotonic() + RIDE
-            self._wake()
+            if self._timer is None:
+                self._flush()
         return await ack.answer
+
+    @property
+    def _members(self) -> float:
+        return self._poller.members if self._keyed else 1.0
+
+    def _flush(self) -> None:
+        """Send the acknowledgements when they are due. Most leave earlier, so one timer serves many."""
+        self._timer = None
+        if (left := self._acks_due - time.monotonic()) <= 0:
+            self._wake()
+        elif self._acks:
+            self._timer = asyncio.get_running_loop().call_later(left + 0.001, self._flush)
 
     def _wake(self) -> None:
         self._task = self._task or asyncio.create_task(self._run(), name="streamfw combined claims")
         self._signal.set()
 
     async def _run(self) -> None:
+        took = 0.0
         while True:
             now = time.monotonic()
             if self._claims:
                 self._gap, self._claimed_at = 0.9 * self._gap + 0.1 * min(now - self._claimed_at, 0.2), now
             elif now < self._acks_due:
-                await (self._signal.wait_for(self._acks_due - now + 0.001) if self._acks else self._signal.wait())
+                await self._signal.wait()
                 continue
             claims = [one for one in self._claims.values() if not one.answer.done()]  # others were cancelled
             acks = [one for one in self._acks if not one.answer.done()]
@@ -119,6 +138,10 @@ class Exchange:
             except asyncio.CancelledError:
                 _end([*claims, *acks], BrokerClosed("the connection to Postgres was closed"))
                 raise
+            rest = _REST * min(took, self.role.took) * (self._members - 1)  # a single slow statement says little
+            took = self.role.took
+            if claims and rest > 0:
+                await asyncio.sleep(min(rest, _LONGEST_REST))
 
     async def _exchange(self, claims: Sequence[_Claim], acks: Sequence[_Ack]) -> None:
         fences = {row.claim.token: ack.member for ack in acks for row in ack.rows}
@@ -143,6 +166,8 @@ class Exchange:
     async def close(self) -> None:
         """Stop. Those that still wait go alone, and so learn that the connection is closed."""
         self._closed = True
+        if self._timer is not None:
+            self._timer.cancel()
         await ended([self._task] if self._task else [])
         _end([*self._claims.values(), *self._acks], None)
 
@@ -193,6 +218,6 @@ class Share:
             return None
         rows, pages = answer
         if pages > LONG_WALK + len(rows) // 100:
-            self.stay_alone(min(pages * _ALONE_PER_PAGE, 60.0))
+            self.stay_alone(min(pages * _ALONE_PER_PAGE, _LONGEST_ALONE))
         self.used = True
         return rows

@@ -26,8 +26,7 @@ class LeaseSource(QueueSource):
 
     @property
     def _claims_from_beginning(self) -> bool:
-        share = self._share
-        return (self._caught_up or self._was_short) and share.is_open and (share.used or self._ticks.walks)
+        return (self._caught_up or self._was_short) and self._share.is_open
 
     async def _claim(self, limit: int, max_bytes: int) -> Claimed[PostgresDelivery]:
         share = self._share

@@ -25,12 +25,11 @@ from streamfw_postgres.sessions.shared import SharedConnection
 __all__ = ["GATHER", "STANDS_BY", "Echo", "Poll", "Poller"]
 
 GATHER = 0.06  # seconds
-# Seconds between the polls after ``p=``. The first is for commits that were under way, and the others double.
-_FIRST_ECHO, _SECOND_ECHO, _LAST_ECHO = 0.004, 0.06, 2.0
-# The pause between two polls that find much: at least these seconds, or this many times the last poll's duration.
-_LEAST_PAUSE, _PAUSE_FACTOR = 0.004, 2.0
-_SHARED = 0.8  # it grows by this power of the number of processes that divide the keys
-_PAUSE_PER_MEMBER = 0.012  # seconds, between polls that find little
+# Seconds between the polls after ``p=``. The first is for commits that were under way, and the others grow.
+_FIRST_ECHO, _LAST_ECHO = 0.004, 1.0
+# Seconds between two polls for each process that divides the keys, at least: if they find much, and if they do not.
+_LEAST_PAUSE, _PAUSE_PER_MEMBER = 0.003, 0.016
+_FLOWS = 0.5  # mean news of a poll, from which an empty one is followed by another
 STANDS_BY = -1  # leaves rows to the first process in line until they are a quarter of a poll old
 
 # $1 consumers, $2 their shards, null or `STANDS_BY`, $3 whether they are known as paused, $4 seconds until the next
@@ -84,31 +83,39 @@ class Echo:
     """Calls `look` after ``p=``, and again after growing pauses, because silent commits may end later."""
 
     def __init__(self, look: Callable[[], None]) -> None:
-        self._look = look
+        self._look, self._members = look, 1.0
         self._timer: asyncio.TimerHandle | None = None
         self._is_due = False
 
     def begin(self, members: float = 1.0) -> None:
-        """Begin anew. If several `members` look, each looks less often."""
-        if members < 2:
-            self._again(_FIRST_ECHO)
-        elif not self._is_due:
-            self.stop()
+        """Begin anew, unless the first look is still to come. If several `members` look, each looks less often."""
+        if not self._is_due:
+            self._members = members
+            self._look_in(members * _FIRST_ECHO)
             self._is_due = True
-            first, second = members * _FIRST_ECHO / 2, members * _SECOND_ECHO / 2
-            self._timer = asyncio.get_running_loop().call_later(first, self._again, second)
+
+    def soon(self, members: float) -> None:
+        """Begin anew with the second look, unless the next one comes before that."""
+        pause = 4 * members * _FIRST_ECHO
+        if self._timer is None or self._timer.when() > asyncio.get_running_loop().time() + pause:
+            self._look_in(pause)
+
+    def _look_in(self, pause: float) -> None:
+        self.stop()
+        self._timer = asyncio.get_running_loop().call_later(pause, self._again, pause)
 
     def _again(self, pause: float) -> None:
         self.stop()
         self._look()
         if pause < _LAST_ECHO:
-            self._timer = asyncio.get_running_loop().call_later(pause, self._again, max(2 * pause, _SECOND_ECHO))
+            self._look_in(pause * (4 if pause < GATHER * self._members else 2))
 
     def stop(self) -> None:
         """Look no more."""
         self._is_due = False
         if self._timer is not None:
             self._timer.cancel()
+            self._timer = None
 
 
 class Poller:
@@ -120,11 +127,12 @@ class Poller:
         self._signal = Signal()
         self._asked = False
         self._echo = Echo(self._look_for_silent)
+        self._took_before = 0.0
         self._news = 0.0  # the mean number of queues in which a poll has found news
         self.members = 1.0
         """How many processes divide the keys."""
         self._tasks: list[asyncio.Task[None]] = []
-        self.at = self.crowded_at = 0.0
+        self.at = self.crowded_at = self.began = 0.0
 
     def add(self, source: Polled) -> None:
         """Poll for a source whenever it rests."""
@@ -136,8 +144,8 @@ class Poller:
         self._sources.discard(source)
 
     def soon(self) -> None:
-        """Poll for all sources that wait for messages, as soon as that takes at most a fifth of the time. Processes
-        that divide the keys also divide that fifth."""
+        """Poll for all sources that wait for messages, as soon as that takes at most a fifth of the time, or half
+        while polls find much. Processes that divide the keys also divide that time."""
         # A source that stops resting before that poll is left out of it, and ticks by `at` instead.
         self._asked, self.at = True, 0.0
         self._signal.set()
@@ -145,6 +153,10 @@ class Poller:
     def crowded(self) -> None:
         """Poll for a crowd of commits. For a while, sources let their rows gather between two claims."""
         self._echo.begin(self.members)
+
+    def again(self) -> None:
+        """Poll once more after a short while."""
+        self._echo.soon(self.members)
 
     def _look_for_silent(self) -> None:
         self.crowded_at = time.monotonic()
@@ -176,9 +188,11 @@ class Poller:
             await self._poll()
 
     def _pause(self) -> float:
+        took = min(self._role.took, self._took_before)  # a single slow poll says little
+        self._took_before = self._role.took
         if self._news >= 1:
-            return max(_LEAST_PAUSE, _PAUSE_FACTOR * self._role.took) * self.members**_SHARED
-        return max(_PAUSE_PER_MEMBER * (self.members - 1), 4 * self._role.took * self.members)
+            return max(_LEAST_PAUSE, took) * self.members
+        return max(_PAUSE_PER_MEMBER * (self.members - 1), 4 * took * self.members)
 
     async def _poll(self) -> None:
         asked, self._asked = self._asked, False
@@ -188,12 +202,15 @@ class Poller:
         *columns, open_tokens = zip(*queues.values(), strict=True)
         owned = [(shards or ALL_SHARDS).bit_count() for shards in columns[1] if shards != STANDS_BY]
         self.members = ALL_SHARDS.bit_count() / max(owned) if owned else 1.0
+        self.began = time.monotonic()
         tokens = [token for some in open_tokens for token in some]
         try:
             rows = await self._role.fetch(self._sql, *columns, 1.3 * self.poll, tokens)
         except BrokerError:  # their own ticks report it
-            rows = [(place, False, True) for place in range(len(sources))]
+            for source in sources:
+                source.polled(ready=False, more=True)
+            return
         news = sum([sources[place].polled(ready, more) for place, ready, more in rows])
         self._news = 0.75 * self._news + 0.25 * news
-        if self.finds_much:
+        if self.is_crowded and (news or self._news >= _FLOWS):
             self._look_for_silent()

@@ -213,10 +213,16 @@ class QueueSource(TableSource[PostgresDelivery]):
 
     def polled(self, ready: bool, more: bool) -> bool:
         """See `Polled.polled`."""
+        if ready and self.line is not None and self.line.stands_by:
+            self.line.changed.set()  # the first may be gone
         if ready and not more and self._claims_from_beginning:
-            is_news = not (self._look or self.isolation.claiming)
+            if self._look:
+                return False
+            if self.isolation.claiming or self._claimed_at > self._connection.poller.began:
+                self._connection.poller.again()  # that claim has probably taken these rows
+                return False
             self.wake()
-            return is_news
+            return True
         # The tick finds the row of a long transaction, which lies before the start of claims.
         poller = self._connection.poller
         self._ticks.within(0.25 if ready and (poller.is_crowded or not self._ticks.resting) else 0.0)

@@ -9,8 +9,8 @@ Theory of operation
     lately leaves the second place to the others for a while, so the turn goes round.
 
     The server wakes every listening session of a database for each notification, whatever its channel. So under steady
-    traffic the second listens only for calls, and those behind it do not listen at all. A process with sources outside
-    of the line, such as ordered ones, always listens.
+    traffic the second listens only for calls, and those behind it do not listen at all. They look less often, unless
+    their poll finds what the first has left. A process with sources outside of the line always listens.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ __all__ = ["IDLE", "Turns"]
 IDLE = {"idle_session_timeout": "15s"}
 TURN, _LATELY = 10.0, 120.0  # seconds
 STEADY = 20  # notifications between two looks, from which a process listens less
+_SELDOM = 3  # polls between the looks of a process that does not listen
 
 # Locks with two keys, because the advisory form has those with one. A session's own locks do not hinder it.
 _LOOK = """select not pg_try_advisory_xact_lock_shared($1::int, $2::int),
@@ -115,12 +116,12 @@ class Turns:
             if await role.count(_FIRST, *keys, *call, self.place == "second"):
                 self.place, self._turn_ends = "first", now + TURN
         elif fit and self.place is None and not has_second:
-            waits = now < self._turn_ends + _LATELY and now < self._second_seen_at + 2 * self._poll
+            waits = now < self._turn_ends + _LATELY and now < self._second_seen_at + (_SELDOM + 1) * self._poll
             if not waits and await role.count(_SECOND, *keys):
                 self.place = "second"
                 line.changed.set()  # the first may have left meanwhile
         line.seen(has_first, has_others or has_first or has_second)
-        self._look_at = now + self._poll * random.uniform(0.8, 0.95)
+        self._look_at = now + self._poll * random.uniform(0.8, 0.95) * (1 if self.channels else _SELDOM)
         if self.place == "first":
             self._look_at = max(self._look_at, self._turn_ends) if line.has_others else math.inf
         return bool(has_second)
