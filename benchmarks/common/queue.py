@@ -60,10 +60,10 @@ class Job(msgspec.Struct, gc=False):
 
 
 @contextmanager
-def server() -> Iterator[OwnPostgres]:
+def server(**settings: str) -> Iterator[OwnPostgres]:
     """The wheel's Postgres with fsync on, with our schema in it."""
     directory = run_directory(f"bench-{os.getpid()}")
-    with own(NEWEST, directory, fsync=True, settings=SETTINGS) as running:
+    with own(NEWEST, directory, fsync=True, settings=SETTINGS | settings) as running:
         asyncio.run(migrate(PostgresBroker(running.facts.dsn)))
         # Hashing the password with 4,096 iterations would put each new connection's cost into a window.
         cheap = f"set scram_iterations = 1; alter role current_user password '{running.facts.password}'"

@@ -8,6 +8,7 @@ import os
 import signal
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager
+from dataclasses import replace
 from functools import cache, partial
 from itertools import count as numbers
 from itertools import product
@@ -26,25 +27,27 @@ from streamfw_mysql import MySqlBroker, migrate
 from tests.services import mysql, redis
 from tests.services.postgres import run_directory
 
-from .roles import BARE, BY_HAND, BY_KEY, OURS, PGQUEUER, PLAIN, RELAY, SHARED, TABLE, Setup
-from .stage import P99, WAIT, Stage, staged
+from .roles import BARE, BY_HAND, BY_KEY, OURS, PGQUEUER, PLAIN, RELAY, SHARED, TABLE, UNCOUNTED, Setup
+from .stage import LATE, MEDIAN, P99, SHARE, TOO_LATE, WAIT, WORK, Stage, staged
 
 __all__ = ["scenario", "section"]
 
-CPU, CONNECTIONS = "CPU ms", "connections"
-RATES = {50: 200, 300: 1500, 1000: 2000}  # and the messages of a case
+CPU, CONNECTIONS, STATEMENTS, RATE = "CPU ms", "connections", "statements", "messages/s"
+RATES = {50: 150, 300: 900, 1000: 2000}  # and the messages of a case
+PEER_RATES, SUSTAINED = (1000, 800, 600, 450, 300), 100.0  # a rate is sustained if the p99 is below these milliseconds
 MAIN = (OURS, BY_KEY, BY_HAND, PGQUEUER)
 SERVERS = ("SQLite", "MySQL", "Redis")
-OTHERS = (RELAY, SHARED, PLAIN, *SERVERS)
+OTHERS = (RELAY, SHARED, *SERVERS)
 FAULTS = {"busy": None, "killed": signal.SIGKILL, "suspended": signal.SIGSTOP}
 TAKING_OVER = (OURS, SHARED)
 MANY, ONE, ON_REDIS = "500 subscribers: streamfw", "1 subscriber: streamfw", "158 subscribers: Redis"
+COMPUTING, FAILING = "handlers compute: streamfw", "a replica fails: streamfw"
 ABOUT = (
-    "A web process commits messages at random times, to 10 queues. CPU is that of the replicas and the server per "
-    "message, less that of the bare transactions. From *plain publish* on, there is no transaction, and the publish "
-    "itself is subtracted. The wait is from before the transaction to the handler. A wait of seconds means that the "
-    "cores could not carry the rate. By hand: `LISTEN`, and one delete for all queues, which loses the messages of a "
-    "crash."
+    "A web process commits messages at random times, to 10 queues with 8 workers each. CPU is that of the replicas "
+    "and the server per message, less that of the bare transactions. From SQLite on, there is no transaction, and the "
+    "publish itself is subtracted. The wait is from before the transaction to the handler. By hand: `LISTEN`, one "
+    "claim for all queues, and one delete. It and pgqueuer are measured with 8 replicas only at the lowest rate, "
+    "because two cores cannot carry more."
 )
 
 
@@ -66,6 +69,7 @@ class _Bench(ExitStack):
         self._stages: dict[tuple[str, int, int], Stage] = {}
         self._bare: dict[tuple[str, int], float] = {}
         self._server = cache(self._start)
+        self._peer_rate = 0
 
     def _start(self, name: str) -> tuple[str, int]:
         """Return the URL and the process of a server."""
@@ -81,7 +85,7 @@ class _Bench(ExitStack):
             assert streams.process is not None
             self._redis = self.enter_context(streams.client())
             return streams.url, streams.process.pid
-        postgres = self.enter_context(queue.server())
+        postgres = self.enter_context(queue.server(shared_preload_libraries="pg_stat_statements"))
         self._facts.update(self._runner.run(_prepared(postgres.facts.dsn)))
         return postgres.facts.dsn, postgres.server.pid() or 0
 
@@ -113,6 +117,8 @@ class _Bench(ExitStack):
         async def measured() -> Sample:
             if key not in self._stages:
                 setup = Setup(PLAIN if reader in SERVERS else reader, url, f"q{next(self._prefixes)}", queues)
+                if replicas == 2:  # for a takeover, in which one message makes a replica busy
+                    setup = replace(setup, workers=1)
                 if reader in (BARE, BY_HAND):
                     await _execute(url, "truncate by_hand")
                 self._stages[key] = await self._hold(staged(setup, replicas, pid, self._loop))
@@ -135,16 +141,35 @@ class _Bench(ExitStack):
 
     def traffic(self, reader: str, rate: int, replicas: int, count: int, queues: int = 10) -> Sample:
         """Measure a reader. The bare CPU is that of the last measurement."""
-        if (bare := (reader if reader in (PLAIN, *SERVERS) else BARE, rate)) not in self._bare:
+        if (bare := (reader if reader in SERVERS else BARE, rate)) not in self._bare:
             self.bare(*bare, count)
-        sample = self.on(reader, replicas, lambda stage: stage.traffic(rate, count), queues)
+        sample = self.on(reader, replicas, partial(_counted, rate, count), queues)
         sample.extra[CPU] = ((sample.client + sample.server) / count - self._bare[bare]) * 1000
         return sample
 
+    def at_peers_best(self, reader: str, count: int) -> Sample:
+        """Measure one replica at the highest rate that pgqueuer has sustained. `count` is for 1,000 a second."""
+
+        def at(who: str, rate: int) -> Sample:
+            return self.on(who, 1, partial(_counted, rate, count * rate // 1000))
+
+        if not self._peer_rate:
+            sustained = (rate for rate in PEER_RATES if at(PGQUEUER, rate).extra[P99] < SUSTAINED)
+            self._peer_rate = next(sustained, PEER_RATES[-1])
+        sample = at(reader, self._peer_rate)
+        sample.extra[RATE] = self._peer_rate
+        return sample
+
     def takeover(self, reader: str, fault: signal.Signals | None, _count: int) -> Sample:
-        """Measure on processes of its own, because it disturbs them."""
+        """Measure how soon the second of two replicas takes over."""
+        return self.disturbing(reader, 2, lambda stage, _: stage.takeover(fault), 1)
+
+    def disturbing(
+        self, reader: str, replicas: int, work: Callable[[Stage, int], Awaitable[Sample]], count: int
+    ) -> Sample:
+        """Measure on processes that no other case uses afterwards."""
         try:
-            return self.on(reader, 2, lambda stage: stage.takeover(fault))
+            return self.on(reader, replicas, lambda stage: work(stage, count))
         finally:
             self.clear()
 
@@ -157,6 +182,20 @@ class _Bench(ExitStack):
         return sample
 
 
+async def _counted(rate: int, count: int, stage: Stage) -> Sample:
+    """Measure traffic, and on Postgres count the statements of the readers."""
+    if stage.setup.reader == PLAIN:
+        return await stage.traffic(rate, count)
+    session = await asyncpg.connect(stage.setup.url, server_settings=UNCOUNTED)
+    try:
+        await session.execute("select pg_stat_statements_reset()")
+        sample = await stage.traffic(rate, count)
+        sample.extra[STATEMENTS] = await session.fetchval("select sum(calls)::int from pg_stat_statements") / count
+    finally:
+        await session.close()
+    return sample
+
+
 async def _execute(dsn: str, sql: str) -> None:
     session = await asyncpg.connect(dsn)
     await session.execute(sql)
@@ -165,7 +204,7 @@ async def _execute(dsn: str, sql: str) -> None:
 
 async def _prepared(dsn: str) -> dict[str, str]:
     async with pgqueuer_table(dsn) as (sql, _):
-        await sql.execute(TABLE)
+        await sql.execute(f"{TABLE}; create extension pg_stat_statements")
         await sql.execute("alter system set autovacuum = on")  # as in a service, because nothing empties these tables
         await sql.execute("select pg_reload_conf()")
     return await queue.settings_of(dsn)
@@ -176,8 +215,20 @@ def _goals(reader: str, rate: int, replicas: int) -> Iterator[Goal]:
         yield Goal(measure=CPU, reference=_name(reader, rate, 1), at_most={OURS: 1.3, BY_KEY: 1.5}.get(reader))
     if reader == OURS and replicas == 1:
         yield Goal(measure=CPU, reference=_name(BY_HAND, rate, 1), at_most=2.0)
-    if reader == OURS and rate == 300:
-        yield Goal(measure=P99, reference=_name(PGQUEUER, rate, replicas), at_most=1.2)
+    if (reader, rate, replicas) == (OURS, 300, 1):
+        yield Goal(measure=CPU, reference=_name(PGQUEUER, rate, 1), at_most=0.7)
+    if (reader, rate, replicas) == (BY_KEY, 1000, 8):
+        yield Goal(measure=P99, reference=_name(reader, rate, 1), at_most=2.0)
+
+
+def _rates(reader: str, replicas: int) -> Sequence[int]:
+    if reader in (OURS, BY_KEY) or (reader == BY_HAND and replicas == 1):
+        return list(RATES)
+    return [50, 300] if reader == PGQUEUER and replicas == 1 else [50]
+
+
+def _best(reader: str) -> str:
+    return f"the highest rate of pgqueuer: {reader}"
 
 
 def _cases(bench: _Bench) -> Iterator[Case]:
@@ -187,17 +238,22 @@ def _cases(bench: _Bench) -> Iterator[Case]:
     for rate in RATES:
         yield case(_name(BARE, rate, 0), partial(bench.bare, BARE, rate), rate)
     for reader in (*MAIN, *OTHERS):
-        if reader in (PLAIN, *SERVERS[1:]):
+        if reader in SERVERS[1:]:
             yield case(_name(reader, 50, 0), partial(bench.bare, reader, 50), 50)
         for replicas in (1, 8):
-            for rate in RATES if reader in MAIN else [50]:
+            for rate in _rates(reader, replicas):
                 run = partial(bench.traffic, reader, rate, replicas)
                 yield case(_name(reader, rate, replicas), run, rate, *_goals(reader, rate, replicas))
+            if reader in (OURS, PGQUEUER) and replicas == 1:
+                goals = [Goal(measure=wait, reference=_best(PGQUEUER), at_most=1.0) for wait in (MEDIAN, P99)]
+                yield case(_best(reader), partial(bench.at_peers_best, reader), 1000, *goals * (reader == OURS))
     yield case(ON_REDIS, bench.connections, 50)
     yield case(ONE, partial(bench.traffic, OURS, 50, 1, queues=1), 50)
     yield case(MANY, partial(bench.traffic, OURS, 50, 1, queues=500), 50, Goal(measure=CPU, reference=ONE, at_most=2.0))
     for reader, (state, fault) in product(TAKING_OVER, FAULTS.items()):
         yield case(f"the first is {state}: {reader}", partial(bench.takeover, reader, fault), 50)
+    yield Case(name=COMPUTING, run=partial(bench.disturbing, OURS, 4, Stage.computing), count=120, fixed=True, quick=5)
+    yield case(FAILING, partial(bench.disturbing, OURS, 4, Stage.failing), 50)
 
 
 def scenario(loop: str) -> Scenario:
@@ -213,25 +269,38 @@ def scenario(loop: str) -> Scenario:
             finally:
                 bench.clear()
 
-    return Scenario(name="steady", title="Steady traffic", about=ABOUT, cases=cases, facts=facts, minutes=16)
+    return Scenario(name="steady", title="Steady traffic", about=ABOUT, cases=cases, facts=facts, minutes=12)
 
 
 def section(run: Run) -> str:
     """Return the tables of the page."""
 
     def of(reader: str, rate: int, replicas: int, key: str) -> list[float]:
-        return run.case(_name(reader, rate, replicas)).extra(key)
+        return run.case(_name(reader, rate, replicas)).extra(key) if rate in _rates(reader, replicas) else []
 
-    rows = [
+    def row(reader: str, rate: int) -> list[str]:
+        one, eight = (of(reader, rate, replicas, CPU) for replicas in (1, 8))
+        cells = [f"{rate:,}", reader, figure(one), ratio(eight, one) if eight else ""]
+        cells += [figure(of(reader, rate, replicas, STATEMENTS)) for replicas in (1, 8)]
+        cells += [figure(of(reader, rate, 1, MEDIAN))]
+        return cells + [figure(of(reader, rate, replicas, P99)) for replicas in (1, 8)]
+
+    rows = [row(reader, rate) for rate in RATES for reader in (*MAIN, *OTHERS) if rate in _rates(reader, 1)]
+    head = ["messages/s", "reader", "CPU ms, 1 replica", "times that with 8", "statements with 1", "with 8"]
+    head += ["median wait with 1, ms", "p99 with 1", "with 8"]
+    ours, theirs = (run.case(_best(reader)) for reader in (OURS, PGQUEUER))
+    compared = (
+        f"The highest rate that pgqueuer sustains here is {figure(theirs.extra(RATE))} messages per second. At that "
+        f"rate, our median wait is {ratio(ours.extra(MEDIAN), theirs.extra(MEDIAN))} times as long as pgqueuer's, and "
+        f"the 99th percentile {ratio(ours.extra(P99), theirs.extra(P99))} times."
+    )
+    fairness = [
         [
-            *(f"{rate:,}", reader, figure(of(reader, rate, 1, CPU))),
-            ratio(of(reader, rate, 8, CPU), of(reader, rate, 1, CPU)),
-            *(figure(of(reader, rate, replicas, P99)) for replicas in (1, 8)),
-        ]
-        for rate in RATES
-        for reader in (*MAIN, *(OTHERS if rate == 50 else ()))
+            f"handlers compute for {WORK} s, five times a second: of 120 messages, those that wait over {TOO_LATE} s",
+            *(figure(run.case(COMPUTING).extra(LATE)), "12"),
+        ],
+        ["the first fails every message: its share in per cent", figure(run.case(FAILING).extra(SHARE)), "50"],
     ]
-    head = ["messages/s", "reader", "CPU ms, 1 replica", "times that with 8", "p99 wait with 1, ms", "with 8"]
     waits = [
         [reader, *(figure(run.case(f"the first is {state}: {reader}").extra(WAIT)) for state in FAULTS)]
         for reader in TAKING_OVER
@@ -246,4 +315,5 @@ def section(run: Run) -> str:
         "one begins after:"
     )
     after = markdown(["ms, if the first is", *FAULTS], waits)
-    return f"{markdown(head, rows)}\n{wrapped(more)}\n{after}"
+    fair = markdown(["four replicas", "measured", "goal: at most"], fairness)
+    return "\n".join([markdown(head, rows), wrapped(compared), fair, wrapped(more), after])

@@ -14,24 +14,29 @@ import asyncpg
 import msgspec
 
 from benchmarks.scenarios.transports.children import Answers
-from streamfw import App, Shared, subscriber
+from streamfw import App, Backoff, Shared, subscriber
 from streamfw.outbox import Outbox
 from streamfw_postgres import Log
 
 BARE, BY_HAND, PGQUEUER, OURS, BY_KEY = "no reader", "by hand", "pgqueuer", "streamfw", "streamfw, by key"
 RELAY, SHARED, PLAIN = "outbox relay", "shared reader", "streamfw, plain publish"
-TABLE = "create table by_hand (id bigserial primary key, queue text not null, body bytea not null)"
+TABLE = """create table by_hand (id bigserial primary key, lease_until timestamptz not null default '-infinity',
+  queue text not null, body bytea not null) with (fillfactor = 50)"""
+UNCOUNTED = {"pg_stat_statements.track": "none"}  # for all sessions but those of the readers
+_LATER = Backoff(first=3600, max=3600)
 _INSERT = "insert into by_hand (queue, body) values ($1, $2)"
 _NOTIFYING = f"with stored as ({_INSERT}) select pg_notify('by_hand', '')"
-_DELETE = """delete from by_hand where id = any(array(select id from by_hand order by id limit 100
-  for update skip locked)) returning queue, body"""
+_CLAIM = """update by_hand set lease_until = now() + interval '30 s' where id = any(array(
+  select id from by_hand where lease_until < now() order by id limit 100 for update skip locked)) returning id, body"""
+_DELETE = "delete from by_hand where id = any((select $1::bigint[])::bigint[])"
 
 
 class Event(msgspec.Struct):
-    """`pause`: the seconds that its handler takes."""
+    """`pause`: the seconds that its handler waits. `work`: those that it computes, in the event loop."""
 
     sent: float
     pause: float = 0.0
+    work: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -42,6 +47,7 @@ class Setup:
     url: str
     prefix: str
     queues: int = 10
+    workers: int = 8
 
     @property
     def names(self) -> list[str]:
@@ -61,12 +67,19 @@ Send = Callable[[str, str, Event], Awaitable[object]]
 
 @asynccontextmanager
 async def replica(setup: Setup) -> AsyncIterator[Answers]:
-    """Handle messages. ``waits`` returns the seconds that each has waited since the last question."""
-    logging.getLogger("streamfw").setLevel(logging.ERROR)  # a Redis without persistence is meant
+    """Handle messages. ``waits`` returns the seconds that each has waited since the last question. After ``fail``,
+    every handler fails, and its retry comes after the run."""
+    logging.getLogger("streamfw").setLevel(logging.CRITICAL)  # failures and a Redis without persistence are meant
     waits: list[float] = []
+    failing = asyncio.Event()
 
     async def handle(event: Event) -> None:
         waits.append(time.monotonic() - event.sent)
+        if failing.is_set():
+            raise OSError("No space left on device")
+        done_at = time.monotonic() + event.work
+        while time.monotonic() < done_at:
+            pass
         if event.pause:
             await asyncio.sleep(event.pause)
 
@@ -75,7 +88,7 @@ async def replica(setup: Setup) -> AsyncIterator[Answers]:
         return some
 
     async with {BY_HAND: _by_hand, PGQUEUER: _pgqueuer}.get(setup.reader, _ours)(setup, handle):
-        yield {"waits": taken, "cpu": time.process_time}
+        yield {"waits": taken, "cpu": time.process_time, "fail": failing.set}
 
 
 def _ours(setup: Setup, handler: Handler) -> AbstractAsyncContextManager[object]:
@@ -85,7 +98,7 @@ def _ours(setup: Setup, handler: Handler) -> AbstractAsyncContextManager[object]
 
         source = Shared(Log(name)) if setup.reader == SHARED else name
         order: Literal["key"] | None = "key" if setup.reader in (BY_KEY, SHARED) else None
-        return subscriber(source, group="steady", ordered_by=order)(handle)
+        return subscriber(source, group="steady", ordered_by=order, workers=setup.workers, backoff=_LATER)(handle)
 
     return setup.app(*map(on, setup.names)).running()
 
@@ -97,8 +110,10 @@ async def _by_hand(setup: Setup, handler: Handler) -> AsyncIterator[None]:
     async def read() -> None:
         while await woken.wait():
             woken.clear()
-            for _, body in (rows := await sql.fetch(_DELETE)):
+            for _, body in (rows := await sql.fetch(_CLAIM)):
                 await handler(decode(body))
+            if rows:
+                await sql.execute(_DELETE, [row_id for row_id, _ in rows])
             if len(rows) == 100:
                 woken.set()
 
@@ -154,5 +169,5 @@ async def web(setup: Setup) -> AsyncIterator[Send]:
     async def keep(_: object) -> None:
         """The pool's own reset is another statement."""
 
-    async with asyncpg.create_pool(setup.url, min_size=4, max_size=4, reset=keep) as pool:
+    async with asyncpg.create_pool(setup.url, min_size=4, max_size=4, reset=keep, server_settings=UNCOUNTED) as pool:
         yield send

@@ -18,7 +18,8 @@ from benchmarks.scenarios.transports.children import Child, started
 
 from .roles import BY_KEY, RELAY, SHARED, Event, Send, Setup, replica, web
 
-MEDIAN, P99, WAIT = "median ms", "p99 ms", "wait ms"
+MEDIAN, P99, WAIT, LATE, SHARE = "median ms", "p99 ms", "wait ms", "late messages", "per cent"
+WORK, TOO_LATE = 0.25, 0.2  # seconds that a handler computes, and that a message may wait then
 _PATIENCE = 30.0  # seconds until all messages must be handled
 
 
@@ -33,22 +34,52 @@ class Stage:
 
     async def traffic(self, rate: int, count: int) -> Sample:
         """Send `count` messages at random times. The CPU is that of the replicas and the server."""
-        chance, names, loop = random.Random(rate), self.setup.names, asyncio.get_running_loop()
-        before, began, due = await self._cpu(), time.monotonic(), loop.time()
-        async with asyncio.TaskGroup() as sending:
-            for _ in range(count):
-                due += chance.expovariate(rate)
-                await asyncio.sleep(due - loop.time())
-                key = f"customer-{chance.randrange(1000)}"
-                sending.create_task(self._send(chance.choice(names), key))
+        before, began = await self._cpu(), time.monotonic()
+        await self._send_many(rate, count)
         await asyncio.sleep(0.1)  # for the last settlements
         waits = sorted(await self._waits(count)) if self.replicas else [0.0]
         client, server = (now - then for then, now in zip(before, await self._cpu(), strict=True))
         figures = {MEDIAN: median(waits) * 1000, P99: waits[len(waits) * 99 // 100] * 1000}
         return Sample(count, time.monotonic() - began, client, server, figures)
 
-    async def _send(self, name: str, key: str, pause: float = 0.0) -> None:
-        await self.send(name, key, Event(time.monotonic(), pause))
+    async def computing(self, count: int) -> Sample:
+        """Count the messages that wait too long, if five handlers a second compute."""
+        began = time.monotonic()
+        await self._send_many(5, count, WORK, evenly=True)
+        late = sum(wait > TOO_LATE for wait in await self._waits(count))
+        return Sample(count, time.monotonic() - began, 0.0, 0.0, {LATE: late})
+
+    async def failing(self, count: int) -> Sample:
+        """Measure the share of the messages that the first replica gets, from when it fails them all."""
+        first, began = await self._first(), time.monotonic()
+        await first.ask("fail")
+        await self._send_many(50, count)
+        await asyncio.sleep(0.1)
+        failed = len(await first.ask("waits"))
+        await self._waits(count - failed)
+        return Sample(count, time.monotonic() - began, 0.0, 0.0, {SHARE: 100 * failed / count})
+
+    async def _send_many(self, rate: int, count: int, work: float = 0.0, evenly: bool = False) -> None:
+        chance, names, loop = random.Random(rate), self.setup.names, asyncio.get_running_loop()
+        due = loop.time()
+        async with asyncio.TaskGroup() as sending:
+            for _ in range(count):
+                due += 1 / rate if evenly else chance.expovariate(rate)
+                await asyncio.sleep(due - loop.time())
+                key = f"customer-{chance.randrange(1000)}"
+                sending.create_task(self._send(chance.choice(names), key, work=work))
+
+    async def _send(self, name: str, key: str, pause: float = 0.0, work: float = 0.0) -> None:
+        await self.send(name, key, Event(time.monotonic(), pause, work))
+
+    async def _first(self, pause: float = 0.0) -> Child:
+        """Send a message, and return the replica that begins it."""
+        await self._send(self.setup.names[0], "first", pause)
+        async with asyncio.timeout(_PATIENCE):
+            while True:
+                for one in self.replicas:
+                    if await one.ask("waits"):
+                        return one
 
     async def _cpu(self) -> tuple[float, float]:
         return sum([await one.ask("cpu") for one in self.replicas]), tree_cpu(self.server) if self.server else 0.0
@@ -67,20 +98,16 @@ class Stage:
         """Measure the wait of a message, when the first replica gets a signal or has just begun a slow message.
         A shared reader holds another key when it gets the signal."""
         name, began = self.setup.names[0], time.monotonic()
-        await self._send(name, "first", pause=0.0 if fault and self.setup.reader != SHARED else 2.0)
-        first: list[Child] = []
-        async with asyncio.timeout(_PATIENCE):
-            while not first:
-                first = [one for one in self.replicas if await one.ask("waits")]
+        first = await self._first(pause=0.0 if fault and self.setup.reader != SHARED else 2.0)
         if fault:
             await asyncio.sleep(0.6)  # until it has settled, and the other has seen that
-            os.kill(first[0].pid, fault)
+            os.kill(first.pid, fault)
         try:
             await self._send(name, "second")
-            waits = await self._waits(1, [one for one in self.replicas if not (fault and one in first)])
+            waits = await self._waits(1, [one for one in self.replicas if not (fault and one is first)])
         finally:
             if fault is signal.SIGSTOP:
-                os.kill(first[0].pid, signal.SIGCONT)
+                os.kill(first.pid, signal.SIGCONT)
         return Sample(1, time.monotonic() - began, 0.0, 0.0, {WAIT: waits[0] * 1000})
 
 
@@ -91,5 +118,5 @@ async def staged(setup: Setup, replicas: int, server: int, loop: str) -> AsyncIt
         stage = Stage(setup, children, send, server)
         if replicas > 1:  # until the keys are divided, and all stand in line
             await asyncio.sleep(3.0 if setup.reader in (BY_KEY, RELAY) else 1.5)
-        await stage.traffic(200, 200)
+        await stage.traffic(300, 600 if setup.reader == BY_KEY else 150)  # until its sessions have kept their plans
         yield stage
