@@ -30,7 +30,7 @@ from tests.services import mysql, postgres
 __all__ = ["HEADLINES", "scenario", "section"]
 
 STANDARD, OWN = "streamfw_message", ruststream.TABLE
-ROWS = 20_000
+ROWS = 30_000
 HEADLINES = [Headline("MySQL: drain an own table", *(f"own table: {who}" for who in (OURS, HAND, ruststream.NAME)))]
 _FILL: Final = {
     STANDARD: f"insert into {STANDARD} (consumer, created, message_id, body) select 1, 0, uuid(), body",
@@ -70,7 +70,7 @@ def scenario(loop: str) -> Scenario:
             ]
 
     about = f"The same work as on Postgres, with {ROWS:,} messages, and without TLS. The own table has one worker."
-    return Scenario(name="mysql", title="MySQL", about=about, cases=cases, minutes=4.5, facts=facts)
+    return Scenario(name="mysql", title="MySQL", about=about, cases=cases, minutes=3.5, facts=facts)
 
 
 class Table(Backlog):

@@ -29,7 +29,7 @@ from streamfw_sqlite.session import SqliteDialect
 __all__ = ["HEADLINES", "scenario", "section"]
 
 LEASE, STANDARD = 30, "streamfw_message"
-ROWS = 100_000
+ROWS = 50_000
 GOAL = 0.8  # times the speed of the loop by hand
 HEADLINES = [Headline("SQLite: drain an own table", *(f"own table: {who}" for who in (OURS, HAND, ruststream.NAME)))]
 _BODIES: Final = """
@@ -102,10 +102,10 @@ def scenario(loop: str) -> Scenario:
             ]
 
     about = (
-        "The same work as on Postgres, in WAL mode with `synchronous=full`. The loop commits each claim and each "
-        "settlement, while streamfw's share a commit. The own table has one worker."
+        f"The same work as on Postgres, with {ROWS:,} messages, in WAL mode with `synchronous=full`. The loop commits "
+        "each claim and each settlement, while streamfw's may share a commit. The own table has one worker."
     )
-    return Scenario(name="sqlite", title="SQLite", about=about, cases=cases, minutes=4, facts=facts)
+    return Scenario(name="sqlite", title="SQLite", about=about, cases=cases, minutes=2.5, facts=facts)
 
 
 class Table(Backlog):

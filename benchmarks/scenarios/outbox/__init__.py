@@ -35,12 +35,12 @@ def scenario(loop: str) -> Scenario:
                 return drain(name, partial(job, place), loop, count, *goals)
 
             yield [
-                case(f"publish: {HAND}", partial(jobs.selling, way="hand"), 4000),
-                case(f"publish: {OURS}", partial(jobs.selling, way="ours"), 4000, against(f"publish: {HAND}", 0.85)),
-                case(f"publish: {PEER}", jobs.selling_by_peer, 3000),
-                case(f"relay: {HAND}", jobs.relay_by_hand, 20_000),
+                case(f"publish: {HAND}", partial(jobs.selling, way="hand"), 7500),
+                case(f"publish: {OURS}", partial(jobs.selling, way="ours"), 6000, against(f"publish: {HAND}", 0.85)),
+                case(f"publish: {PEER}", jobs.selling_by_peer, 2400),
+                case(f"relay: {HAND}", jobs.relay_by_hand, 10_000),
                 case(f"relay: {OURS}", jobs.relay, 20_000),
-                case(f"relay: {PEER}", jobs.relay_by_peer, 4000),
+                case(f"relay: {PEER}", jobs.relay_by_peer, 3000),
             ]
 
     about = (

@@ -45,4 +45,4 @@ def scenario(loop: str) -> Scenario:
         f"{PREFETCH:,}. {PUBLISHERS} tasks publish, and wait for each confirm. By hand: aiormq, with one "
         f"acknowledgement for {GROUP} messages. FastStream acknowledges each message."
     )
-    return Scenario(name="rabbit", title="RabbitMQ", about=about, cases=cases, minutes=3, facts=facts)
+    return Scenario(name="rabbit", title="RabbitMQ", about=about, cases=cases, minutes=2.5, facts=facts)

@@ -39,16 +39,16 @@ decode = msgspec.json.Decoder(Job).decode
 
 def cases(site: Site) -> list[Case]:
     """Return the cases of one network."""
-    rows, peer = 2000 if site.delay else 5000, "insert: pgqueuer, not atomic"
+    rows, peer = 3800 if site.delay else 7500, "insert: pgqueuer, not atomic"
     found = [
-        site.case("insert: by hand", _by_hand, rows),
+        site.case("insert: by hand", _by_hand, 1700 if site.delay else rows),
         site.case("insert: streamfw", _ours, rows, as_fast_as=peer),
         site.case(peer, _pgqueuer, rows),
     ]
     if not site.delay:
         found += [
-            site.case("with an inbox: streamfw", partial(_ours, middleware=[Inbox()]), 5000),
-            site.case(f"{SHARED} per commit: streamfw", partial(_ours, commit=SharedCommit(SHARED)), 20_000),
+            site.case("with an inbox: streamfw", partial(_ours, middleware=[Inbox()]), 3800),
+            site.case(f"{SHARED} per commit: streamfw", partial(_ours, commit=SharedCommit(SHARED)), 28_000),
         ]
     return found
 
