@@ -15,7 +15,6 @@ class LeaseSource(QueueSource):
     """One subscription to a queue, in the lease form. Without a backlog, it claims together with the others."""
 
     _share: Share
-    _was_short = False  # the last claim got all rows that it could find
 
     async def begin(self) -> None:
         """See `TableSource.begin`."""

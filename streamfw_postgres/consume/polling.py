@@ -191,7 +191,7 @@ class Poller:
         took = min(self._role.took, self._took_before)  # a single slow poll says little
         self._took_before = self._role.took
         if self._news >= 1:
-            return max(_LEAST_PAUSE, took) * self.members
+            return max(_LEAST_PAUSE * self.members - 0.001, took * self.members)  # a timer may be 1 ms late
         return max(_PAUSE_PER_MEMBER * (self.members - 1), 4 * took * self.members)
 
     async def _poll(self) -> None:

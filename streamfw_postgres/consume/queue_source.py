@@ -63,6 +63,7 @@ class QueueSource(TableSource[PostgresDelivery]):
     _messages: MessageTable
     _claimer_type = Claimer
     _orders_by_shards = True
+    _was_short = False  # the last claim got rows, and all that it could find
 
     def __init__(
         self, connection: Host, subscription: Subscription, consumer: int, lease: float, sql: Statements | None = None
@@ -222,7 +223,7 @@ class QueueSource(TableSource[PostgresDelivery]):
                 self._connection.poller.again()  # that claim has probably taken these rows
                 return False
             self.wake()
-            return True
+            return self._was_short  # after an empty claim, the row may be one that another session has locked
         # The tick finds the row of a long transaction, which lies before the start of claims.
         poller = self._connection.poller
         self._ticks.within(0.25 if ready and (poller.is_crowded or not self._ticks.resting) else 0.0)

@@ -85,6 +85,19 @@ async def test_a_locked_acknowledgement_holds_up_no_other_queue(on, order, monke
     assert await acks == [(), ()]
 
 
+async def test_a_row_that_cannot_be_claimed_keeps_no_polls_going(on):
+    _, fetches = await waiting(on, 1, None)
+    await on.sql.execute(SILENT, b"1", "k")
+    async with on.sql.transaction():
+        await on.sql.execute("select from streamfw.message for update")
+        before = on.connection.sessions.statements
+        on.connection.poller.crowded()
+        await asyncio.sleep(0.5)
+        assert on.connection.sessions.statements - before <= 12  # a poll and a claim for each echo
+    on.connection.poller.soon()
+    assert bodies(*await fetches) == [b"1"]
+
+
 async def test_the_error_of_one_queue_is_its_own(on):
     sources = [await on.open(f"q{number}") for number in range(2)]
     refused, other = (asyncio.create_task(fetch(source)) for source in sources)
