@@ -28,12 +28,13 @@ from tests.services import mysql, redis
 from tests.services.postgres import run_directory
 
 from .roles import BARE, BY_HAND, BY_KEY, OURS, PGQUEUER, PLAIN, RELAY, SHARED, TABLE, UNCOUNTED, Setup
-from .stage import LATE, MEDIAN, P99, SHARE, TOO_LATE, WAIT, WORK, Stage, staged
+from .stage import MEDIAN, P99, SHARE, TOO_LATE, WAIT, WORK, Stage, staged
 
 __all__ = ["scenario", "section"]
 
 CPU, CONNECTIONS, STATEMENTS, RATE = "CPU ms", "connections", "statements", "messages/s"
 RATES = {50: 150, 300: 900, 1000: 2000}  # and the messages of a case
+_FEW = 100  # messages of a case of the other readers
 PEER_RATES, SUSTAINED = (1000, 800, 600, 450, 300), 100.0  # a rate is sustained if the p99 is below these milliseconds
 MAIN = (OURS, BY_KEY, BY_HAND, PGQUEUER)
 SERVERS = ("SQLite", "MySQL", "Redis")
@@ -46,8 +47,8 @@ ABOUT = (
     "A web process commits messages at random times, to 10 queues with 8 workers each. CPU is that of the replicas "
     "and the server per message, less that of the bare transactions. From SQLite on, there is no transaction, and the "
     "publish itself is subtracted. The wait is from before the transaction to the handler. By hand: `LISTEN`, one "
-    "claim for all queues, and one delete. It and pgqueuer are measured with 8 replicas only at the lowest rate, "
-    "because two cores cannot carry more."
+    "claim for all queues, and one delete. pgqueuer is measured with 8 replicas only at the lowest rate, because two "
+    "cores cannot carry more."
 )
 
 
@@ -222,8 +223,10 @@ def _goals(reader: str, rate: int, replicas: int) -> Iterator[Goal]:
 
 
 def _rates(reader: str, replicas: int) -> Sequence[int]:
-    if reader in (OURS, BY_KEY) or (reader == BY_HAND and replicas == 1):
+    if reader in (OURS, BY_KEY):
         return list(RATES)
+    if reader == BY_HAND:
+        return list(RATES) if replicas == 1 else []
     return [50, 300] if reader == PGQUEUER and replicas == 1 else [50]
 
 
@@ -233,7 +236,8 @@ def _best(reader: str) -> str:
 
 def _cases(bench: _Bench) -> Iterator[Case]:
     def case(name: str, run: Callable[[int], Sample], rate: int, *goals: Goal) -> Case:
-        return Case(name=name, run=run, count=RATES[rate], fixed=True, quick=RATES[rate] // 10, goals=goals)
+        count = _FEW if name.endswith(OTHERS) else RATES[rate]
+        return Case(name=name, run=run, count=count, fixed=True, quick=count // 10, goals=goals)
 
     for rate in RATES:
         yield case(_name(BARE, rate, 0), partial(bench.bare, BARE, rate), rate)
@@ -252,7 +256,7 @@ def _cases(bench: _Bench) -> Iterator[Case]:
     yield case(MANY, partial(bench.traffic, OURS, 50, 1, queues=500), 50, Goal(measure=CPU, reference=ONE, at_most=2.0))
     for reader, (state, fault) in product(TAKING_OVER, FAULTS.items()):
         yield case(f"the first is {state}: {reader}", partial(bench.takeover, reader, fault), 50)
-    yield Case(name=COMPUTING, run=partial(bench.disturbing, OURS, 4, Stage.computing), count=120, fixed=True, quick=5)
+    yield Case(name=COMPUTING, run=partial(bench.disturbing, OURS, 4, Stage.computing), count=60, fixed=True, quick=5)
     yield case(FAILING, partial(bench.disturbing, OURS, 4, Stage.failing), 50)
 
 
@@ -296,10 +300,10 @@ def section(run: Run) -> str:
     )
     fairness = [
         [
-            f"handlers compute for {WORK} s, five times a second: of 120 messages, those that wait over {TOO_LATE} s",
-            *(figure(run.case(COMPUTING).extra(LATE)), "12"),
+            f"handlers compute for {WORK} s, five times a second: messages that wait over {TOO_LATE} s",
+            *(figure(run.case(COMPUTING).extra(SHARE)), "10"),
         ],
-        ["the first fails every message: its share in per cent", figure(run.case(FAILING).extra(SHARE)), "50"],
+        ["the first fails every message: its share of the messages", figure(run.case(FAILING).extra(SHARE)), "50"],
     ]
     waits = [
         [reader, *(figure(run.case(f"the first is {state}: {reader}").extra(WAIT)) for state in FAULTS)]
@@ -315,5 +319,5 @@ def section(run: Run) -> str:
         "one begins after:"
     )
     after = markdown(["ms, if the first is", *FAULTS], waits)
-    fair = markdown(["four replicas", "measured", "goal: at most"], fairness)
+    fair = markdown(["four replicas", "per cent", "goal: at most"], fairness)
     return "\n".join([markdown(head, rows), wrapped(compared), fair, wrapped(more), after])

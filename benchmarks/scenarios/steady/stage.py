@@ -16,9 +16,9 @@ from statistics import median
 from benchmarks.harness import Sample, tree_cpu
 from benchmarks.scenarios.transports.children import Child, started
 
-from .roles import BY_KEY, RELAY, SHARED, Event, Send, Setup, replica, web
+from .roles import BY_KEY, PGQUEUER, PLAIN, RELAY, SHARED, Event, Send, Setup, replica, web
 
-MEDIAN, P99, WAIT, LATE, SHARE = "median ms", "p99 ms", "wait ms", "late messages", "per cent"
+MEDIAN, P99, WAIT, SHARE = "median ms", "p99 ms", "wait ms", "per cent"
 WORK, TOO_LATE = 0.25, 0.2  # seconds that a handler computes, and that a message may wait then
 _PATIENCE = 30.0  # seconds until all messages must be handled
 
@@ -43,11 +43,11 @@ class Stage:
         return Sample(count, time.monotonic() - began, client, server, figures)
 
     async def computing(self, count: int) -> Sample:
-        """Count the messages that wait too long, if five handlers a second compute."""
+        """Measure the share of the messages that wait too long, if five handlers a second compute."""
         began = time.monotonic()
         await self._send_many(5, count, WORK, evenly=True)
         late = sum(wait > TOO_LATE for wait in await self._waits(count))
-        return Sample(count, time.monotonic() - began, 0.0, 0.0, {LATE: late})
+        return Sample(count, time.monotonic() - began, 0.0, 0.0, {SHARE: 100 * late / count})
 
     async def failing(self, count: int) -> Sample:
         """Measure the share of the messages that the first replica gets, from when it fails them all."""
@@ -116,7 +116,7 @@ async def staged(setup: Setup, replicas: int, server: int, loop: str) -> AsyncIt
     """Start the processes, and warm them up."""
     async with started(loop, *[partial(replica, setup)] * replicas) as children, web(setup) as send:
         stage = Stage(setup, children, send, server)
-        if replicas > 1:  # until the keys are divided, and all stand in line
+        if replicas > 1 and setup.reader not in (PGQUEUER, PLAIN):  # until the keys are divided, and all stand in line
             await asyncio.sleep(3.0 if setup.reader in (BY_KEY, RELAY) else 1.5)
         await stage.traffic(300, 600 if setup.reader == BY_KEY else 150)  # until its sessions have kept their plans
         yield stage
