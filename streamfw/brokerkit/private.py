@@ -1,0 +1,111 @@
+"""Checks that a library still has the private or undocumented names that streamfw uses.
+
+    TAKING_OVER = PrivateParts(
+        "psycopg", "3.3.11", "no handler can run in a transaction of psycopg",
+        {"psycopg:Connection": "_autocommit"},
+    )
+    TAKING_OVER.require()
+
+Each library's names stand in one module. Call `require` or `warn` at the start of whatever uses them.
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+import logging
+import sys
+from collections.abc import Iterator, Mapping
+from functools import cached_property
+from importlib import import_module
+
+from streamfw.errors import BrokerRefused
+
+__all__ = ["PrivateParts"]
+
+log = logging.getLogger("streamfw")
+
+
+class PrivateParts:
+    """The names of a library that one feature needs. They are looked up once, which imports their modules.
+
+    - `library`: its name for pip. `works`: a version that has all the names.
+    - `lost`: a sentence that says what happens without them.
+    - `names`: for each ``"module"`` or ``"module:Class"``, its names, divided by spaces. ``a|b`` means either of them.
+      A class also has the attributes that its methods assign. A compiled class hides those, so ``"module:Class()"``
+      examines an instance.
+    """
+
+    def __init__(self, library: str, works: str, lost: str, names: Mapping[str, str]) -> None:
+        self.library, self.works, self.lost, self.names = library, works, lost, names
+        self._warned = False
+
+    @cached_property
+    def problem(self) -> str | None:
+        """What is missing, what is lost, and how to mend it. None if the library has all the names."""
+        missing = [name for owner, names in self.names.items() for name in _missing(owner, names.split())]
+        if not missing:
+            return None
+        return (
+            f"{self.library} {_installed(self.library)} lacks {', '.join(missing)}, so {self.lost}: "
+            f"pip install '{self.library}=={self.works}', or upgrade streamfw"
+        )
+
+    def require(self) -> None:
+        """Raise `BrokerRefused` if a name is missing."""
+        if self.problem is not None:
+            raise BrokerRefused(self.problem)
+
+    def warn(self) -> bool:
+        """Log a warning, once, if a name is missing. Return whether all are there."""
+        if self.problem is not None and not self._warned:
+            self._warned = True
+            log.warning("%s", self.problem)
+        return self.problem is None
+
+    def warn_if_imported(self) -> None:
+        """Like `warn`, for a feature that the program can only use if it has imported the library."""
+        if all(owner.partition(":")[0] in sys.modules for owner in self.names):
+            self.warn()
+
+
+def _missing(owner: str, names: list[str]) -> Iterator[str]:
+    module, _, path = owner.partition(":")
+    try:
+        found: object = import_module(module)
+        for part in filter(None, path.removesuffix("()").split(".")):
+            found = getattr(found, part)
+        if path.endswith("()") and callable(found):
+            found = found()
+    except (ImportError, AttributeError, TypeError):
+        yield path.removesuffix("()") or module
+        return
+    for name in names:
+        if not any(_has(found, one) for one in name.split("|")):
+            yield f"{path.removesuffix('()') or module}.{name.partition('|')[0]}"
+
+
+def _has(owner: object, name: str) -> bool:
+    if hasattr(owner, name) or name in getattr(owner, "__dataclass_fields__", ()):
+        return True
+    if not isinstance(owner, type):
+        return False
+    return any(_assigns(member, name) for kind in owner.__mro__ for member in list(vars(kind).values()))
+
+
+def _assigns(member: object, name: str) -> bool:
+    if not inspect.isfunction(member):
+        return False
+    code = getattr(inspect.unwrap(member), "__code__", None)
+    if code is None or name not in code.co_names:
+        return False
+    return any(step.opname == "STORE_ATTR" and step.argval == name for step in dis.get_instructions(code))
+
+
+def _installed(library: str) -> str:
+    from importlib.metadata import PackageNotFoundError, version
+
+    try:
+        return version(library)
+    except PackageNotFoundError:
+        return "(of an unknown version)"
