@@ -13,7 +13,7 @@ from streamfw.brokerkit.secrets import Password
 
 from .connection import RedisConnection, subscription_mistakes
 from .consume.channel import Channel
-from .settings import Settings, parsed
+from .settings import Settings, parsed, url_warnings
 
 __all__ = ["RedisBroker"]
 
@@ -41,6 +41,9 @@ class RedisBroker(Broker):
     - `sentinel_tls` (none): whether the sentinels speak TLS, if they differ from the primary in that.
     - `connect_timeout` (10.0): time limit of connecting.
     - `command_timeout` (10.0): time limit of a command. After it, the connection counts as broken.
+    - `socket_keepalive` (true): sends TCP probes after 30 idle seconds, so that a NAT keeps the connection.
+    - `health_check_interval` (30.0): a connection that was idle for longer is tested before its next use, and replaced
+      if it does not answer within a second. 0 switches that off.
     - `lease` (30.0): seconds of an outage that repeat no message. The messages of a dead process go to others after
       at most 4/3 of that time.
     - `poll` (1.0): time between two checks for messages that other processes have delayed or left behind.
@@ -83,6 +86,8 @@ class RedisBroker(Broker):
         sentinel_tls: bool | None = None,
         connect_timeout: float | None = None,
         command_timeout: float | None = None,
+        socket_keepalive: bool | None = None,
+        health_check_interval: float | None = None,
         lease: float | None = None,
         poll: float | None = None,
         trim: bool | None = None,
@@ -91,6 +96,7 @@ class RedisBroker(Broker):
         given = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
         super().__init__(url)
         self._settings = s = parsed(url, given)
+        self._warnings = url_warnings(url)
         self.capabilities = msgspec.structs.replace(RedisBroker.capabilities, delay=s.poll, max_body=s.max_body)
 
     def capabilities_of(self, subscription: Subscription) -> Capabilities:
@@ -117,4 +123,4 @@ class RedisBroker(Broker):
 
     def new_connection(self) -> Connection:
         """See `Broker.new_connection`."""
-        return RedisConnection(self._settings)
+        return RedisConnection(self._settings, self._warnings)

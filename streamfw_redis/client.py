@@ -2,7 +2,8 @@
 
 A command takes an idle connection, or opens one. When `_SHARED` are busy, it is sent behind the commands of the least
 busy one, so no caller waits for another caller's round trip. A command is never repeated: a publisher and a settlement
-must know whether a failed one was sent.
+must know whether a failed one was sent. So a connection that was idle for ``health_check_interval`` has to answer a
+harmless command first.
 """
 
 from __future__ import annotations
@@ -10,7 +11,9 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import math
+import time
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from hiredis import ReplyError
@@ -30,6 +33,8 @@ __all__ = ["Argument", "Client", "Script"]
 _SHARED: Final = 4  # connections; one more is for large arguments
 _PATIENCE: Final = 0.1  # seconds that a command waits for a further connection
 _LARGE: Final = 1_000_000  # bytes; proto-max-bulk-len and client-query-buffer-limit are at least 1 MiB
+_ANSWERED: Final = 1.0  # seconds for that harmless command. A needless new connection costs little
+_HELLO: Final = pack(("HELLO", 2))  # a user may lack the right to PING
 _TOO_LONG: Final = "ERR Protocol error: invalid bulk length"
 
 
@@ -56,6 +61,7 @@ class Client:
         self._sockets: dict[int, Socket] = {}
         self._opening: dict[int, asyncio.Task[Socket | BrokerError]] = {}
         self._large_turn, self._safe_size = asyncio.Lock(), math.inf
+        self._trusted = settings.health_check_interval or math.inf
         self._was_in = self.closed = False
         self.locked_out: str | None = None
 
@@ -163,7 +169,11 @@ class Client:
 
     def _usable(self, slot: int) -> Socket | None:
         socket = self._sockets.get(slot)
-        return None if socket is None or socket.broken or socket.retired else socket
+        if socket is None or socket.broken or socket.retired or slot in self._opening:
+            return None
+        if not socket.waiting and time.monotonic() - socket.heard > self._trusted:
+            return None
+        return socket
 
     def _attempt(self, slot: int) -> asyncio.Task[Socket | BrokerError]:
         """Callers share one attempt to open a connection, which outlasts their cancellation."""
@@ -187,12 +197,21 @@ class Client:
 
     async def _fill(self, slot: int) -> Socket | BrokerError:
         try:
-            self._sockets[slot] = await self.connect()
+            if not await self._is_alive(self._sockets.get(slot)):
+                self._sockets[slot] = await self.connect()
             return self._sockets[slot]
         except BrokerError as error:
             return error
         finally:
             del self._opening[slot]
+
+    async def _is_alive(self, socket: Socket | None) -> bool:
+        """Return whether an idle connection answers. Otherwise it is closed."""
+        if socket is None or socket.retired:
+            return False
+        with suppress(ReplyError, OSError):  # an error of the server is an answer too
+            await socket.ask(_HELLO, min(_ANSWERED, self._settings.command_timeout))
+        return socket.broken is None
 
     async def connect(self) -> Socket:
         """Return a new connection, which the caller closes. Raises `BrokerError`."""

@@ -51,9 +51,10 @@ def subscription_mistakes(subscription: Subscription) -> Iterable[str]:
 
 
 class RedisConnection(Administration, Retrying, Discarding, Connection):
-    """See `Connection`."""
+    """See `Connection`. `warnings`: about the URL."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, warnings: Sequence[str] = ()) -> None:
+        self._warnings = warnings
         self._settings, self._client = settings, Client(settings)
         self._publisher = Publisher(self._client, settings.max_body)
         self._watcher, self._standby = Watcher(self._client), Standby(self._client)
@@ -81,8 +82,8 @@ class RedisConnection(Administration, Retrying, Discarding, Connection):
         messages, unless the app only listens to channels."""
         await self._create_first_groups(subscriptions)
         if subscriptions and all(isinstance(one.source, Channel) for one in subscriptions):
-            return ()
-        return await data_warnings(self._client)
+            return self._warnings
+        return [*self._warnings, *await data_warnings(self._client)]
 
     async def _create_first_groups(self, subscriptions: Sequence[Subscription]) -> None:
         groups: dict[str, set[bytes]] = {}

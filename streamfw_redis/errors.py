@@ -11,7 +11,16 @@ import hiredis
 from streamfw.brokerkit.secrets import certificate_alert
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, UnknownRefusal
 
-__all__ = ["Cut", "Forbidden", "Full", "NotWriting", "Oversized", "answered", "login_failure"]
+__all__ = ["NO_CLUSTER", "TOO_OLD", "Cut", "Forbidden", "Full", "NotWriting", "Oversized", "answered", "login_failure"]
+
+TOO_OLD: Final = (
+    "Redis 7.0 or later is needed. Upgrade the server, or replace Azure Cache for Redis by Azure Managed Redis with "
+    "the clustering policy NoCluster"
+)
+NO_CLUSTER: Final = (
+    "Redis Cluster is not supported, also behind a proxy. Use a server without cluster mode or shards; on Azure "
+    "Managed Redis, that is the clustering policy NoCluster"
+)
 
 
 class Cut(BrokerUnavailable):
@@ -56,7 +65,7 @@ _PERMANENT: Final = {
     _NO_RIGHT: "; docs/redis.md lists the permissions that streamfw needs",
     "^WRONGTYPE": "; a name is the key of its stream, so use another name or another database",
     "^ERR unknown (sub)?command|Unknown Redis command": "; Redis 7.0 or later is needed, with its commands' own names",
-    "^(CROSSSLOT|MOVED)": "; Redis Cluster is not supported",
+    "^(ERR )?(CROSSSLOT|MOVED)": f"; {NO_CLUSTER}",
     "^ERR user_script:|exhausted the last possible ID|max request size exceeded": "",
 }
 
@@ -97,5 +106,9 @@ def login_failure(error: BaseException, server: str, password: str, prefix: str)
     if re.match("WRONGPASS|NOAUTH|ERR AUTH|ERR invalid (user|pass)", str(error)):
         text = "it needs a password" if text.startswith("NOAUTH") else text
         return BrokerRefused(f"{server} refuses the login; check {prefix}username and {prefix}password: {text}")
+    if "cluster mode" in text:  # the answer to SELECT
+        return BrokerRefused(f"{server} runs in cluster mode; {NO_CLUSTER}")
+    if re.match("ERR unknown command .HELLO", text, re.IGNORECASE):  # it is new in Redis 6
+        text = f"{text}; {TOO_OLD}"
     kind = BrokerRefused if "DB index" in text else UnknownRefusal
     return kind(f"{server} refuses the connection: {text}")

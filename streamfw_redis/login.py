@@ -8,6 +8,7 @@ from typing import TypeAlias
 
 import hiredis
 
+from streamfw.brokerkit.keepalive import keep_alive
 from streamfw.brokerkit.secrets import Secret, current_tls
 from streamfw.errors import BrokerError
 
@@ -42,7 +43,9 @@ async def log_in(
     try:
         async with asyncio.timeout(timeout):
             if place[1]:
-                _, socket = await loop.create_connection(Socket, *place, ssl=tls)
+                transport, socket = await loop.create_connection(Socket, *place, ssl=tls)
+                if s.socket_keepalive:
+                    keep_alive(transport)
             else:
                 _, socket = await loop.create_unix_connection(Socket, place[0])
             opened(socket)

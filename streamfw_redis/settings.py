@@ -20,7 +20,9 @@ from streamfw.brokerkit.secrets import Secret
 from streamfw.brokerkit.spelling import clean_url
 from streamfw.brokerkit.urls import BrokerOptions, UrlReader, range_mistakes, tls_context, tls_mistakes
 
-__all__ = ["Settings", "parsed"]
+from .redis_py import ignored_warning, sort_options
+
+__all__ = ["Settings", "parsed", "url_warnings"]
 
 
 class Settings(BrokerOptions, frozen=True, kw_only=True):
@@ -44,6 +46,8 @@ class Settings(BrokerOptions, frozen=True, kw_only=True):
     sentinel_tls: bool | None = None
     connect_timeout: float = 10.0
     command_timeout: float = 10.0
+    socket_keepalive: bool = True
+    health_check_interval: float = 30.0
     lease: float = 30.0
     poll: float = 1.0
     trim: bool = True
@@ -59,6 +63,7 @@ _RANGES: Final[Mapping[str, tuple[float, float]]] = {
     "db": (0, 2**31 - 1),
     "connect_timeout": (0.1, 600),
     "command_timeout": (0.1, 3600),
+    "health_check_interval": (0, 10**9),
     "lease": (1, 86_400),
     "poll": (0.01, 600),
     "max_body": (1, 512 * 1024 * 1024),
@@ -96,11 +101,6 @@ _READER: Final = UrlReader(
         "virtual_host": "db",
     },
 )
-# Options of redis-py's own client, for a URL that is shared with it. streamfw always reconnects and checks by itself.
-_OF_REDIS_PY: Final = re.compile(
-    r"(health_check_interval|socket_keepalive|socket_read_size|retry_on_timeout|decode_responses|encoding"
-    r"|max_connections|protocol|client_name)=[\w.:%-]*"
-)
 _PARTS: Final = re.compile(r"([\w+]+)://([^/?#]*)([^?]*)\??(.*)")
 
 
@@ -108,7 +108,7 @@ def parsed(url: str, options: Mapping[str, object]) -> Settings:
     """Return the settings of a URL and options; see `UrlReader.read`. Raises `ValueError`, which names the option."""
     url = clean_url(url)
     scheme = url.partition("://")[0]
-    url, socket = _in_one_form(url)
+    url, socket, _ = _in_one_form(url)
     if isinstance(mode := options.get("ssl_cert_reqs"), ssl.VerifyMode):
         options = {**options, "ssl_cert_reqs": mode.name}
     values = _READER.read(url, options)
@@ -136,22 +136,29 @@ def parsed(url: str, options: Mapping[str, object]) -> Settings:
     return Settings(hosts=((socket, 0),) if socket else hosts, **values)
 
 
-def _in_one_form(url: str) -> tuple[str, str | None]:
-    """Return a URL as `UrlReader` takes it, and the path of its Unix socket."""
+def url_warnings(url: str) -> list[str]:
+    """Return the warnings about a valid URL."""
+    *_, ignored = _in_one_form(clean_url(url))
+    return [ignored_warning(ignored)] if ignored else []
+
+
+def _in_one_form(url: str) -> tuple[str, str | None, list[str]]:
+    """Return a URL as `UrlReader` takes it, the path of its Unix socket, and the options that are ignored."""
     if url.startswith("sentinel://"):
         url = _joined(re.split(r"; *(?=sentinel://)", url.removesuffix(";")))
     match = _PARTS.fullmatch(url)
     if match is None or "@" in url[match.end(2) :] or "#" in url:  # the reader explains these
-        return url, None
+        return url, None, []
     scheme, authority, path, query = match.groups()
-    options, socket = [one for one in query.split("&") if not _OF_REDIS_PY.fullmatch(one)], None
+    options, ignored = sort_options(query.split("&"))
+    socket = None
     if scheme in _UNIX:
         if authority.rpartition("@")[2] not in ("", "localhost") or len(path) < 2 or "%00" in path:
             raise ValueError(f"url: the absolute path of a socket is needed, as in {scheme}:///run/redis.sock?db=0")
         authority, path, socket = "".join(authority.rpartition("@")[:2]) + "localhost", "", unquote(path)
     elif scheme in _SENTINEL and (named := re.fullmatch(r"/(?!\d+/?$)([^/]+)(/.*)?", path)):
         options, path = [f"master_name={quote(unquote(named[1]))}", *options], named[2] or ""
-    return f"{scheme}://{authority}{path.removesuffix('/')}?{'&'.join(options)}", socket
+    return f"{scheme}://{authority}{path.removesuffix('/')}?{'&'.join(options)}", socket, ignored
 
 
 def _joined(urls: list[str]) -> str:

@@ -7,6 +7,7 @@ major versions.
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Callable
 from typing import Any, TypeAlias, cast
@@ -33,6 +34,7 @@ class Socket(asyncio.Protocol):
         self.waiting: deque[tuple[asyncio.Future[Any], asyncio.TimerHandle]] = deque()
         self.broken: OSError | None = None
         self.retired = False
+        self.heard = time.monotonic()  # when the server has last sent anything
         self.facts: dict[bytes, Any] = {}  # the answer to HELLO
         self.on_push: Callable[[Any], object] = lambda answer: self.drop(str(answer))  # as at ``maxclients``
         self.on_end: Callable[[], object] = lambda: None
@@ -56,6 +58,7 @@ class Socket(asyncio.Protocol):
         self.transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
+        self.heard = time.monotonic()
         self._reader.feed(data)
         try:
             while self.broken is None and (answer := self._reader.gets()) is not False:

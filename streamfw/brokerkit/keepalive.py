@@ -11,11 +11,14 @@ import socket
 from contextlib import suppress
 from typing import Final
 
-__all__ = ["IDLE_OPTION", "keep_alive"]
+__all__ = ["IDLE", "IDLE_OPTION", "INTERVAL", "PROBES", "keep_alive"]
 
 IDLE_OPTION: Final = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"  # the latter on macOS
 # The first probe after 30 s, and the end after another 30 s without an answer. Systems begin after two hours.
-_TIMES: Final = {IDLE_OPTION: 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
+IDLE: Final = 30
+INTERVAL: Final = 10
+PROBES: Final = 3
+_TIMES: Final = {IDLE_OPTION: IDLE, "TCP_KEEPINTVL": INTERVAL, "TCP_KEEPCNT": PROBES}
 
 
 def keep_alive(transport: asyncio.BaseTransport) -> None:

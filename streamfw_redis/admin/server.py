@@ -6,6 +6,7 @@ from contextlib import suppress
 
 from streamfw.errors import BrokerRefused
 from streamfw_redis.client import Client
+from streamfw_redis.errors import NO_CLUSTER, TOO_OLD
 from streamfw_redis.layout import text
 
 __all__ = ["data_warnings", "require_usable"]
@@ -16,11 +17,11 @@ async def require_usable(client: Client) -> None:
     facts = (await client.socket()).facts
     version, mode = text(facts[b"version"]), text(facts[b"mode"])
     if int(version.partition(".")[0]) < 7:
-        raise BrokerRefused(f"{client.server} has version {version}; Redis 7.0 or later is needed")
+        raise BrokerRefused(f"{client.server} has version {version}; {TOO_OLD}")
     if mode == "sentinel":
         raise BrokerRefused(f"{client.server} is a sentinel; write redis+sentinel://host:port/master_name")
     if mode != "standalone":
-        raise BrokerRefused(f"{client.server} runs in {mode} mode; the URL must lead to a primary outside of a cluster")
+        raise BrokerRefused(f"{client.server} runs in {mode} mode; {NO_CLUSTER}")
 
 
 async def _settings(client: Client) -> dict[str, str]:

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+import socket
 import ssl
 import subprocess
 from pathlib import Path
@@ -19,12 +20,13 @@ from streamfw.observe.promises import Facts
 from streamfw.outcome import ACK, RELEASE
 from streamfw.testing.conformance._kit import numbered, outgoing
 from streamfw_redis import Channel, RedisBroker
+from streamfw_redis.errors import answered
 from tests.helpers import eventually
 from tests.services import redis
 from tests.services._certificates import make_certificates
 from tests.services.proxy import Proxy
 
-from .kit import broker_of, member
+from .kit import broker_of, calls, member
 
 
 @pytest.mark.parametrize(
@@ -78,6 +80,48 @@ def test_the_urls_of_other_clients(url, address):
     assert broker.address() == f"redis://{address}"
     assert "s3cret" not in f"{broker!r} {broker.describe()} {broker._settings!r}"
     assert Facts(url, Subscription("orders"), broker.capabilities).broker == "redis"
+
+
+async def test_the_options_of_redis_py_are_honoured_or_named(own_redis):
+    for query, probes in (("", True), ("socket_keepalive=False&socket_keepalive=1", False)):
+        async with RedisBroker(f"{own_redis.url}?{query}").connect() as connection:
+            own = (await connection._client.socket()).transport.get_extra_info("socket")
+            assert bool(own.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)) == probes
+            assert (own.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL) == 10) == probes
+            assert not await connection.expect(())
+    query = "client_name=shop&socket_keepalive=yes&health_check_interval=soon&retry_on_error=TimeoutError,OSError"
+    async with RedisBroker(f"{own_redis.url}?{query}").connect() as connection:
+        (warning,) = await connection.expect(())
+    assert warning.endswith(": client_name, health_check_interval (it needs a number of seconds), retry_on_error")
+
+
+async def test_publishes_after_a_nat_has_forgotten_the_idle_connections(own_redis, client):
+    async with RedisBroker(f"{own_redis.url}?health_check_interval=300&socket_timeout=3600").connect() as connection:
+        await asyncio.gather(*[connection.check() for _ in range(8)])
+        for idle in connection._client._sockets.values():
+            idle.heard -= 301
+            idle.transport.pause_reading()  # what it sends still arrives, so a repeated message would show
+        *checks, answers = await asyncio.gather(
+            *[connection.check() for _ in range(8)], connection.publish([outgoing("orders")])
+        )
+        assert (answers, client.xlen("orders")) == ([None], 1)
+        assert all(one.ok for one in checks)
+
+
+async def test_an_idle_connection_that_answers_is_kept_and_a_busy_one_is_not_tested(own_redis, client, monkeypatch):
+    monkeypatch.setattr("streamfw_redis.client._ANSWERED", 600)
+    async with broker_of(own_redis, health_check_interval=300).connect() as connection:
+        client.config_resetstat()
+        (await connection._client.socket()).heard -= 301
+        for _ in range(3):
+            assert await connection.publish([outgoing("orders")]) == [None]
+        assert (calls(client)["hello"], client.info()["total_connections_received"]) == (1, 0)
+
+
+@pytest.mark.parametrize("code", ["CROSSSLOT", "ERR CROSSSLOT"])
+def test_shards_behind_a_proxy_are_refused_with_the_remedy(code):
+    error = answered(f"{code} Keys in request don't hash to the same slot", "Redis")
+    assert (type(error), "NoCluster" in str(error)) == (BrokerRefused, True)
 
 
 async def test_a_unix_socket(services_directory):
@@ -197,7 +241,7 @@ async def test_a_server_without_the_command_config(services_directory):
 async def test_a_cluster_is_refused(services_directory):
     with redis.own(services_directory, cluster_enabled="yes", cluster_port=redis.free_port()) as server:
         url = server.url
-        with pytest.raises(BrokerRefused, match="runs in cluster mode"):
+        with pytest.raises(BrokerRefused, match=r"runs in cluster mode.*NoCluster"):
             await warnings_of(url)
 
 
