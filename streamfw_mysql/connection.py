@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused
@@ -17,6 +17,7 @@ from streamfw.tables.source import RowSource
 
 from .catalog import subscribers_layout
 from .database import MySqlDatabase
+from .private import PYMYSQL
 from .queues import PacketQueues
 from .rowlock import LockSource, locks_rows
 from .schema import migrated, missing_steps
@@ -70,6 +71,12 @@ class MySqlConnection(SqlStore, SqlConnection):
     def supplies(self, kind: type, pool: bool = False) -> bool:
         """See `SqlStore.supplies`."""
         return not pool and not kind.__module__.startswith("sqlalchemy")
+
+    def driver_mistakes(self, driver: str) -> Sequence[str]:
+        """See `SqlStore.driver_mistakes`."""
+        if driver == "pymysql":
+            PYMYSQL.warn()
+        return ()
 
     def engine_url(self, blocking: bool) -> Mapping[str, str]:
         """See `SqlStore.engine_url`."""

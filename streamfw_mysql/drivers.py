@@ -15,6 +15,7 @@ from streamfw.store.sql import in_thread
 
 from .errors import READ_ONLY, Lost, is_lost, number, translated
 from .link import Result
+from .private import descriptor_of, has_broken_stream
 
 __all__ = ["LentLink", "mysql_callers", "send_on"]
 
@@ -52,7 +53,7 @@ class LentLink:
     @property
     def broken(self) -> bool:
         """See `Link.broken`."""
-        return self._aborted or orm.is_lost(self.driver)
+        return self._aborted or orm.is_lost(self.driver) or has_broken_stream(self.driver)
 
     @property
     def in_transaction(self) -> bool:
@@ -90,7 +91,5 @@ class LentLink:
         if not self._blocking:
             self.driver.close()
             return
-        with suppress(Exception):  # it is closed already
-            descriptor = getattr(self.driver, "_sock", self.driver).fileno()  # PyMySQL, or mysqlclient
-            with socket.socket(fileno=socket.dup(descriptor)) as twin:
-                twin.shutdown(socket.SHUT_RDWR)
+        with suppress(Exception), socket.socket(fileno=socket.dup(descriptor_of(self.driver))) as twin:  # may be closed
+            twin.shutdown(socket.SHUT_RDWR)

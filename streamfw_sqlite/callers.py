@@ -1,6 +1,6 @@
 """Publishes in the caller's own transaction: ``publish(.., using=connection)``.
 
-The connection may be one of sqlite3, aiosqlite, Django or SQLAlchemy. They are recognised by their attributes.
+The connection may be one of sqlite3, aiosqlite, Django or SQLAlchemy.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from streamfw.store.jobs import Records
 from streamfw.store.transactions import Transactions
 
 from .connection import migrate
+from .private import Aiosqlite, is_aiosqlite
 from .session import is_file, perform
 from .transaction import HandlerConnection
 
@@ -61,7 +62,7 @@ class CallerTransaction(CallerUnit):
     def _check(self, driver: Any) -> None:
         if isinstance(driver, HandlerConnection):
             return
-        if not isinstance(getattr(driver, "_connection", driver), sqlite3.Connection):
+        if not isinstance(driver, sqlite3.Connection) and not is_aiosqlite(driver):
             raise Unsupported(
                 f"using={type(driver).__name__}: a connection of sqlite3, aiosqlite or Django, or a session or "
                 "connection of SQLAlchemy, to the broker's SQLite file is needed"
@@ -86,7 +87,8 @@ class CallerTransaction(CallerUnit):
             elif isinstance(driver, sqlite3.Connection):
                 results = run(driver)
             else:
-                results = await driver._execute(run, driver._conn)
+                thread = Aiosqlite(driver)
+                results = await thread.call(run, thread.plain)
             if results:
                 return results[0]
         raise BrokerRefused(f"using=: this connection leads to another database than SQLite {self._path}")

@@ -19,6 +19,7 @@ from streamfw.tables.decoding import RowBodies
 
 from .database import SqliteDatabase
 from .own_tables import subscribers_layout
+from .private import AIOSQLITE
 from .session import SqliteDialect
 from .settings import Settings
 from .transaction import HandlerConnection
@@ -62,6 +63,7 @@ class SqliteConnection(SqlStore, SqlConnection):
 
     async def begin(self) -> None:
         """See `Connection.begin`. Creates the file and its tables."""
+        AIOSQLITE.warn_if_imported()
         if await self.database.read(_missing_steps):
             await self.database.write(migrate)
 
@@ -79,6 +81,10 @@ class SqliteConnection(SqlStore, SqlConnection):
     def supplies(self, kind: type, pool: bool = False) -> bool:
         """See `SqlStore.supplies`."""
         return not pool and issubclass(HandlerConnection, kind)
+
+    def driver_mistakes(self, driver: str) -> Sequence[str]:
+        """See `SqlStore.driver_mistakes`."""
+        return [AIOSQLITE.problem] if driver == "aiosqlite" and AIOSQLITE.problem else []
 
     def engine_url(self, blocking: bool) -> Mapping[str, str]:
         """See `SqlStore.engine_url`."""

@@ -38,6 +38,7 @@ from streamfw.store.watch import StatementWatch, ended_within
 from streamfw.unit_of_work import current_unit
 
 from .errors import BUSY, code_of
+from .private import Aiosqlite, is_aiosqlite
 from .session import is_file, perform
 from .settings import Settings
 from .worker import Worker
@@ -154,7 +155,7 @@ class SqliteTransaction:
         self.watch = StatementWatch()
         self.moved = asyncio.Event()
         self._driver: sqlite3.Connection | None = None
-        self._aiosqlite: Any = None
+        self._aiosqlite: Aiosqlite | None = None
         self._owed: list[Work[object]] = []
         self._active = self._committed = self._ended = False
         self._calls: set[threading.Event] = set()  # queued or running, also after their cancellation
@@ -183,17 +184,18 @@ class SqliteTransaction:
             self.loan = await self._lender.lend(None)
             self.watch = self.loan.watch
         self.watch.is_open = lambda: not self.was_ended()
-        await self._writer.call(lambda: self._begin(first))
-        if self.loan is not None and self.loan.driver is not self._driver:
-            self._aiosqlite = self.loan.driver
-            self._aiosqlite._execute = self._call_of_aiosqlite
+        thread = Aiosqlite(self.loan.driver) if self.loan is not None and is_aiosqlite(self.loan.driver) else None
+        await self._writer.call(lambda: self._begin(first, thread))
+        if thread is not None:
+            self._aiosqlite = thread
+            thread.intercept(self._call_of_aiosqlite)
         self._active, self._began = True, time.monotonic()
         self._move()
 
-    def _begin(self, first: Work[None] | None) -> None:
+    def _begin(self, first: Work[None] | None, thread: Aiosqlite | None) -> None:
         driver = self._writer.connection
         if self.loan is not None:
-            lent, path = getattr(self.loan.driver, "_conn", self.loan.driver), self.turns.settings.path  # aiosqlite's
+            lent, path = thread.plain if thread else self.loan.driver, self.turns.settings.path
             if not isinstance(lent, sqlite3.Connection) or not is_file(lent, path):
                 raise BrokerRefused(f"SQLite {path}: the ORM uses another database: give both the same file")
             driver = lent
@@ -229,15 +231,12 @@ class SqliteTransaction:
     def _in_turn(self, function: Callable[[], T], translate: bool = True) -> Awaitable[T]:
         """Queue a call behind the handler's statements. Those of aiosqlite run in a thread of its own."""
         lent = self._aiosqlite
-        if lent is None or not lent._running:
+        if lent is None or not lent.is_running:
             return self._writer.call(function, translate)
-        queued: Awaitable[T] = type(lent)._execute(
-            lent, partial(self._writer.translating, function) if translate else function
-        )
-        return queued
+        return lent.call_directly(partial(self._writer.translating, function) if translate else function)
 
     async def _call_of_aiosqlite(self, function: Callable[..., T], *args: object, **kwargs: object) -> T:
-        """Replaces its ``_execute``. SQLAlchemy does not report every call, such as the fetches of a stream. And a
+        """Takes each call of aiosqlite. SQLAlchemy does not report every call, such as the fetches of a stream. And a
         statement may be queued behind one that ends the transaction."""
 
         def run() -> T:
@@ -334,7 +333,7 @@ class SqliteTransaction:
         finally:
             self._leave()
             if self._aiosqlite is not None:
-                del self._aiosqlite._execute
+                self._aiosqlite.release()
                 self._aiosqlite = None
             if self.loan is not None:  # its hooks may publish
                 await self.loan.close(self._committed)

@@ -42,6 +42,7 @@ from streamfw.observe.metrics import Metric, collect
 from streamfw.observe.snapshot import AppSnapshot
 from streamfw.observe.tracing import Observation, Tracer
 from streamfw.outbox.outbox import Outbox
+from streamfw.private.django import under_django_tests
 from streamfw.publishing.path import PublishOptions, PublishPath
 from streamfw.publishing.publisher import Publisher
 from streamfw.publishing.replies import ReplyInbox
@@ -50,7 +51,6 @@ from streamfw.router import Router
 from streamfw.runtime.offload import dispatch as blocking
 from streamfw.scheduling.scheduler import fire_now
 from streamfw.scheduling.store import ScheduleStore
-from streamfw.util.django_tests import under_django_tests
 from streamfw.util.functions import location_of, name_of
 from streamfw.util.locks import SetupLock
 

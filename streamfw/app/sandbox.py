@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, ClassVar, Protocol
 
-from streamfw.util.django_tests import under_django_tests
+from streamfw.private.django import under_django_tests
 
 if TYPE_CHECKING:
     from streamfw.broker import Broker

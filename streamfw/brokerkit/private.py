@@ -33,7 +33,7 @@ class PrivateParts:
     - `lost`: a sentence that says what happens without them.
     - `names`: for each ``"module"`` or ``"module:Class"``, its names, divided by spaces. ``a|b`` means either of them.
       A class also has the attributes that its methods assign. A compiled class hides those, so ``"module:Class()"``
-      examines an instance.
+      examines an instance. A function has the names that its code mentions.
     """
 
     def __init__(self, library: str, works: str, lost: str, names: Mapping[str, str]) -> None:
@@ -42,7 +42,8 @@ class PrivateParts:
 
     @cached_property
     def problem(self) -> str | None:
-        """What is missing, what is lost, and how to mend it. None if the library has all the names."""
+        """What is missing, what is lost, and how to mend it. None if the library has all the names, or is not
+        installed, which its import reports."""
         missing = [name for owner, names in self.names.items() for name in _missing(owner, names.split())]
         if not missing:
             return None
@@ -77,17 +78,22 @@ def _missing(owner: str, names: list[str]) -> Iterator[str]:
             found = getattr(found, part)
         if path.endswith("()") and callable(found):
             found = found()
-    except (ImportError, AttributeError, TypeError):
-        yield path.removesuffix("()") or module
+    except (ImportError, AttributeError, TypeError) as error:
+        if not isinstance(error, ModuleNotFoundError) or error.name != module.partition(".")[0]:
+            yield f"{module}.{path}".removesuffix("()").removesuffix(".")
         return
+    label = type(found).__name__ if path.endswith("()") else path or module
     for name in names:
         if not any(_has(found, one) for one in name.split("|")):
-            yield f"{path.removesuffix('()') or module}.{name.partition('|')[0]}"
+            yield f"{label}.{name.partition('|')[0]}"
 
 
 def _has(owner: object, name: str) -> bool:
     if hasattr(owner, name) or name in getattr(owner, "__dataclass_fields__", ()):
         return True
+    if inspect.isfunction(owner) or inspect.ismethod(owner):
+        code = inspect.unwrap(owner).__code__
+        return name in (*code.co_names, *code.co_cellvars, *code.co_consts)
     if not isinstance(owner, type):
         return False
     return any(_assigns(member, name) for kind in owner.__mro__ for member in list(vars(kind).values()))

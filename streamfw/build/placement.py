@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any
 
 from streamfw.message import Message
 from streamfw.orm.base import on_loan
+from streamfw.private.django import under_django_tests
 from streamfw.publishing.publisher import Publisher
 from streamfw.publishing.sync_publisher import SyncPublisher
 from streamfw.runtime.offload.target import Target
 from streamfw.store.host import HOST
-from streamfw.util.django_tests import under_django_tests
 from streamfw.util.functions import Place, is_async, place_of
 
 if TYPE_CHECKING:

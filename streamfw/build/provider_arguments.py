@@ -16,6 +16,7 @@ from streamfw.bodies.annotations import unmarked, without_none
 from streamfw.errors import ArgumentError
 from streamfw.message import Message
 from streamfw.parameters import Header
+from streamfw.private.others import FAST_DEPENDS
 
 from .faststream_markers import faststream_mistake, reads_context
 from .providers import Fresh, Provider, dependency_in, marker_in
@@ -36,6 +37,8 @@ def with_providers(build: _CallBuilder, dependencies: object) -> None:
         return build.error("Depends: providers stay in the app's own process; let the handler call them itself")
     if not isinstance(dependencies, list | tuple):
         return build.error("dependencies: a list is needed: write dependencies=[Depends(..)]")
+    if FAST_DEPENDS.problem:
+        return build.error(FAST_DEPENDS.problem)
     try:
         from .provided import provided
     except ImportError as error:

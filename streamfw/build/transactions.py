@@ -18,6 +18,7 @@ from streamfw.inbox import Inbox
 from streamfw.memory.broker import MemoryBroker
 from streamfw.middleware import Call
 from streamfw.orm.base import SESSION, Orm, beside_memory
+from streamfw.orm.drivers import warn_of_callers
 from streamfw.outcome import ACK, SETTLED
 from streamfw.runtime.plan import Sharing
 from streamfw.runtime.repeats import undoing_failed_calls
@@ -55,6 +56,8 @@ class TransactionUse:
         self._brokers, self._connection = brokers, connection
         self._given = [one for one in components if isinstance(one, Orm)]
         self.orms = list(self._given)
+        if any(broker.offers(SqlStore) for broker in brokers.values()):
+            warn_of_callers()
 
     def orm_of(self, d: Declaration) -> Orm | None:
         """Return the ORM on whose connection the transaction of `d` runs."""

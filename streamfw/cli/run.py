@@ -20,11 +20,11 @@ from streamfw.config.reading import CONFIG, read
 from streamfw.config.settings import Settings
 from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.logs import configure_logging
+from streamfw.private.django import under_django_tests
 from streamfw.supervisor.lifeline import Lifeline
 from streamfw.supervisor.supervise import Port
 from streamfw.supervisor.supervise import reload as reload_processes
 from streamfw.supervisor.supervise import supervise as supervise_processes
-from streamfw.util.django_tests import under_django_tests
 
 from .app_loading import app_or_tasks, load_app
 from .completion import complete_app

@@ -12,5 +12,6 @@ def ends_app(error: BaseException) -> bool:
     `BaseException` is an ordinary failure."""
     if isinstance(error, BaseExceptionGroup):
         return any(map(ends_app, error.exceptions))
-    of_pytest = getattr(sys.modules.get("_pytest.outcomes"), "OutcomeException", SystemExit)
-    return isinstance(error, (SystemExit, KeyboardInterrupt, of_pytest))
+    pytest = sys.modules.get("pytest")
+    of_pytest = (pytest.fail.Exception, pytest.skip.Exception) if pytest else ()
+    return isinstance(error, (SystemExit, KeyboardInterrupt, *of_pytest))

@@ -20,12 +20,13 @@ from typing import TYPE_CHECKING, Any
 
 try:
     from dishka import AsyncContainer, DependencyKey, FromDishka, Provider, Scope, from_context
-    from dishka.integrations.base import default_parse_dependency
+    from dishka.integrations import base
 except ImportError as error:
     raise ImportError("dependencies by dishka need it: pip install 'streamfw[dishka]'") from error
 
 from streamfw.component import Component
 from streamfw.message import Message, MessageBatch
+from streamfw.private.others import DISHKA
 
 if TYPE_CHECKING:
     from dishka.registry import Registry
@@ -52,6 +53,7 @@ def setup_dishka(container: AsyncContainer, app: App) -> None:
     given: Any = container
     if not isinstance(given, AsyncContainer):
         raise TypeError(f"handlers need a container of make_async_container(), not {given!r}")
+    DISHKA.require()
     app.add_component(_DishkaScopes(container))
 
 
@@ -62,7 +64,7 @@ class _DishkaScopes(Component):
         self._container = container
 
     def claim(self, parameter: inspect.Parameter, hint: Any, /) -> DependencyKey | None:
-        key = default_parse_dependency(parameter, hint)
+        key = base.default_parse_dependency(parameter, hint)
         if key is not None and not any(registry.get_factory(key) for registry in self._registries()):
             component = f" in component {key.component!r}" if key.component else ""
             raise LookupError(f"the container provides no {key.type_hint!r}{component}, up to its REQUEST scope")
@@ -74,12 +76,19 @@ class _DishkaScopes(Component):
         while above is not None:
             yield above.registry
             above = above.parent_container
-        below = self._container.registry.child_registry
-        while below is not None:
+        for below in self._below():
             yield below
             if not below.scope.skip:
                 return
-            below = below.child_registry
+
+    def _below(self) -> Iterator[Registry]:
+        registry = self._container.registry
+        if not hasattr(registry, "child_registry"):  # in older versions, the container has them all
+            yield from self._container.child_registries  # type: ignore[attr-defined]
+            return
+        while registry.child_registry is not None:
+            registry = registry.child_registry
+            yield registry
 
     async def fill(
         self,

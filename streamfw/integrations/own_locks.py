@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from streamfw.broker import Broker
 from streamfw.errors import Unsupported
+from streamfw.private.django import CALLERS
 from streamfw.store.caller_unit import CallerUnit
 from streamfw.store.transactions import CallerTransactions
 
@@ -16,6 +17,8 @@ __all__ = ["locking_connection", "sqlite_transactions"]
 def sqlite_transactions() -> list[object]:
     """Return this thread's connections of Django that are in a sound ``atomic()`` on SQLite."""
     if "django.db" not in sys.modules or not sys.modules["django.conf"].settings.configured:
+        return []
+    if CALLERS.problem:  # the build has warned
         return []
     connections = sys.modules["django.db"].connections.all(initialized_only=True)
     return [one for one in connections if one.vendor == "sqlite" and one.in_atomic_block and not one.needs_rollback]

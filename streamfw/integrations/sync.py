@@ -221,7 +221,7 @@ class SyncApp:
         built = self.app.build()
         if getattr(method, "__qualname__", "") not in ("App.publish", "Jobs.get", "Jobs.details"):
             return True
-        if not hasattr(using, "in_atomic_block") or any(path.has_middleware for path in built.publish_paths.values()):
+        if not hasattr(using, "vendor") or any(path.has_middleware for path in built.publish_paths.values()):
             return True
         return any(isinstance(one, CallerTransactions) and one.needs_loop for one in built.brokers.values())
 

@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import ClassVar, Final
 
+from streamfw.brokerkit.private import PrivateParts
 from streamfw.component import Component, ComponentUse, RunningApp
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.outcome import Ack, Outcome
@@ -41,6 +42,10 @@ class Orm(Component, ABC):
     async def _lend(self, origin: Origin | None) -> Loan:
         """Take a connection. Raises the errors of the ORM."""
 
+    def _private_parts(self) -> Iterable[PrivateParts]:
+        """Return what the transactions of this app need of the ORM."""
+        return ()
+
     async def _lend_beside_memory(self) -> Loan:
         """Take a connection on which no store works. So it may be that of a test, whose transaction is open."""
         return await self._lend(None)
@@ -65,10 +70,14 @@ class Orm(Component, ABC):
         if self.store is not None and self.store not in use.brokers:
             yield f"store={self.store!r}: there is no such broker"
         self._stores = {one.store for one in use.subscribers if one.store and use.brokers[one.store].offers(SqlStore)}
+        yield from (parts.problem for parts in self._private_parts() if parts.problem)
         for store in sorted(self._stores):
-            drivers = SqlStore.of(use.brokers[store].new_connection()).orm_drivers
+            connection = SqlStore.of(use.brokers[store].new_connection())
+            drivers = connection.orm_drivers
             if self.driver not in (None, *drivers):
                 yield f"its database uses {self.driver}: that of {store!r} is needed, with {' or '.join(drivers)}"
+            elif self.driver is not None:
+                yield from connection.driver_mistakes(self.driver)
 
     async def begin(self, app: RunningApp) -> None:
         """Open a transaction, so that a wrong database ends the start."""
@@ -95,7 +104,7 @@ def is_lost(driver: object) -> bool:
     """Return whether the connection of a driver has ended. The ORM does not see the errors of the store's statements,
     and would keep it for ever."""
     closed = getattr(driver, "closed", False) or getattr(driver, "is_closed", bool)()  # psycopg, asyncpg
-    return bool(closed or getattr(driver, "_stream_broken", False) or not getattr(driver, "open", True))  # MySQL's
+    return bool(closed or not getattr(driver, "open", True))  # PyMySQL, mysqlclient
 
 
 @asynccontextmanager

@@ -8,7 +8,8 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from streamfw.broker import Broker
-from streamfw.errors import StreamError
+from streamfw.errors import BrokerRefused, StreamError
+from streamfw.private.django import CALLERS
 from streamfw.store.sql import SqlStore
 from streamfw.store.transactions import UnitOfWork
 from streamfw.unit_of_work import current_unit
@@ -54,6 +55,8 @@ def current_transaction(connection: object = None) -> object:
     if unit is not None:
         return OfHandler(unit, own)
     if "django.db" in sys.modules and sys.modules["django.conf"].settings.configured:
+        if CALLERS.problem:
+            raise BrokerRefused(CALLERS.problem)
         default = sys.modules["django.db"].connections["default"]
         return default if default.in_atomic_block else None
     return None

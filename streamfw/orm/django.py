@@ -12,14 +12,16 @@ from contextlib import contextmanager
 from contextvars import Context
 from functools import cache, partial
 
-from asgiref import sync
 from django.db import Error, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
+from streamfw.brokerkit.private import PrivateParts
 from streamfw.component import ComponentUse
 from streamfw.orm.base import Orm, is_lost
 from streamfw.outcome import Ack, as_outcome
+from streamfw.private.asgiref import LOCALS, move_locals_here
+from streamfw.private.django import OUTSIDE_WRITES, TRANSACTIONS
 from streamfw.store.host import HOST, in_handler_thread
 from streamfw.store.sql import Loan, Origin, in_thread
 from streamfw.store.watch import StatementWatch, ended_within
@@ -48,7 +50,11 @@ class Database(Orm):
             return
         module = getattr(connections[self._alias], "Database", None)
         self.driver = module.__name__.partition(".")[0] if module else "no driver"
+        LOCALS.warn()
         yield from super().check(use)
+
+    def _private_parts(self) -> Iterable[PrivateParts]:
+        return [TRANSACTIONS]
 
     async def _lend(self, origin: Origin | None) -> Loan:
         if not self._idle:
@@ -164,7 +170,7 @@ class AtomicLoan(Loan):
                 with self._in_this_thread():
                     self._atomic.__exit__(None if commit else Exception, None, None)
         finally:
-            if not opened or getattr(connection, "pool", None) or is_lost(connection.connection):
+            if not opened or getattr(connection, "pool", None) or self.lost or is_lost(connection.connection):
                 connection.close()
 
 
@@ -198,9 +204,7 @@ def _in_this_context(hook: Callable[[], object]) -> Callable[[], None]:
 
 
 def _run_hook(hook: Callable[[], object], context: Context) -> None:
-    # asgiref hides the values of a `Local`, such as the active language, from other threads until it has moved them.
-    if (move_here := getattr(sync, "_restore_context", None)) is not None:
-        move_here(context)
+    move_locals_here(context)
     try:
         hook()
     except BaseException as error:
@@ -233,4 +237,5 @@ def _warn_once(statement: str) -> None:
     )
 
 
-connection_created.connect(_on_connect)
+if OUTSIDE_WRITES.warn():
+    connection_created.connect(_on_connect)

@@ -6,15 +6,25 @@ Django and SQLAlchemy are recognised by their attributes, and imported only when
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from inspect import isawaitable
 from typing import Any, Final, NamedTuple
 
-from streamfw.errors import Unsupported
+from streamfw.errors import BrokerRefused, Unsupported
+from streamfw.private.django import CALLERS
 
-__all__ = ["Caller", "callers_of", "needs_transaction", "no_transaction", "transaction_optional", "value_of"]
+__all__ = [
+    "Caller",
+    "callers_of",
+    "needs_transaction",
+    "no_transaction",
+    "transaction_optional",
+    "value_of",
+    "warn_of_callers",
+]
 
 _OPTIONAL: Final = ContextVar("streamfw_transaction_optional", default=False)
 
@@ -78,7 +88,9 @@ class Caller(NamedTuple):
 def callers_of(using: Any, dialects: Collection[str]) -> list[Caller]:
     """Return the connection, or one for each engine of a session that has one of these `dialects`. Raises `ValueError`
     without an open transaction, and `Unsupported` without such an engine. A back end checks the kind of `plain`."""
-    if hasattr(using, "in_atomic_block"):
+    if hasattr(using, "vendor"):
+        if CALLERS.problem:
+            raise BrokerRefused(CALLERS.problem)
         if not using.in_atomic_block:
             if needs_transaction():
                 raise no_transaction("publish inside transaction.atomic()")
@@ -109,10 +121,23 @@ def callers_of(using: Any, dialects: Collection[str]) -> list[Caller]:
 def _binds_of(session: Any) -> list[Any]:
     from sqlalchemy.exc import UnboundExecutionError
 
-    binds = list((getattr(session, "binds", None) or getattr(session, "_Session__binds", {})).values())  # 2.1, or 2.0
+    from streamfw.private.sqlalchemy import BINDS, binds_of
+
+    binds = binds_of(session)
     with suppress(UnboundExecutionError):
         binds.insert(0, session.get_bind())
+    if not binds:
+        BINDS.require()
     return list(dict.fromkeys(binds))
+
+
+def warn_of_callers() -> None:
+    """Warn if an ORM that the program has imported lacks what ``using=`` needs."""
+    CALLERS.warn_if_imported()
+    if "sqlalchemy.orm" in sys.modules:
+        from streamfw.private.sqlalchemy import BINDS
+
+        BINDS.warn()
 
 
 def no_transaction(advice: str = "begin one first") -> ValueError:

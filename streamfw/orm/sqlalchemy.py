@@ -15,18 +15,20 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from contextvars import Context
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 
-from sqlalchemy import URL, Connection, Engine, Transaction, __version__, create_engine, event, inspect
+from sqlalchemy import URL, Connection, Engine, Transaction, __version__, create_engine, event, inspect, util
 from sqlalchemy.engine.interfaces import DBAPIConnection
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction, sessionmaker
-from sqlalchemy.util import await_only, greenlet_spawn
 
-from streamfw.component import ComponentUse
+from streamfw.brokerkit.private import PrivateParts
+from streamfw.component import ComponentUse, RunningApp
 from streamfw.errors import BrokerRefused
 from streamfw.outcome import Ack, as_outcome
+from streamfw.private import sqlalchemy as private
+from streamfw.private.sqlalchemy import LentConnection
 from streamfw.store.host import HOST, in_handler_thread
 from streamfw.store.sql import Loan, Origin, SqlStore
 from streamfw.store.watch import StatementWatch, ended_within
@@ -34,7 +36,6 @@ from streamfw.unit_of_work import context_after_commit
 from streamfw.util.contexts import apart
 
 from .base import SESSION, Orm, is_lost
-from .lent import LentConnection
 
 if TYPE_CHECKING:  # it needs greenlet
     from sqlalchemy.ext.asyncio import AsyncEngine, async_sessionmaker
@@ -60,9 +61,12 @@ class Sessions(Orm):
             raise TypeError(f"Sessions takes an async_sessionmaker or a sessionmaker, not {type(maker).__name__}")
         self._maker, self.session = maker, maker.class_
         self._blocking = issubclass(maker.class_, Session)
-        self._run = in_handler_thread if self._blocking else greenlet_spawn
         self.name = "sessions" if self._blocking else "async sessions"
         self.name += f" in {store}" if store else ""
+
+    @cached_property
+    def _run(self) -> Callable[[Callable[[], object]], Awaitable[object]]:
+        return in_handler_thread if self._blocking else util.greenlet_spawn
 
     def _engines(self) -> list[Engine | AsyncEngine | Connection]:
         given = self._maker.kw
@@ -75,6 +79,21 @@ class Sessions(Orm):
             yield "its sessionmaker has several engines, and a transaction has one: pass a maker with only the broker's"
         self.driver = engines[0].dialect.driver if engines else self.driver
         yield from super().check(use)
+
+    def _private_parts(self) -> Iterable[PrivateParts]:
+        yield private.SESSIONS
+        if not self._blocking:
+            yield private.ASYNC_SESSIONS
+        if self._stores and self.driver == "asyncpg":
+            yield private.ASYNCPG_ADAPTER
+
+    async def begin(self, app: RunningApp) -> None:
+        """See `Orm.begin`. It also examines an engine that the lifespan has given to the maker."""
+        if self.driver is None and (engines := self._engines()):
+            self.driver = engines[0].dialect.driver
+            for parts in self._private_parts():
+                parts.require()
+        await super().begin(app)
 
     async def _lend(self, origin: Origin | None) -> Loan:
         engines = self._engines()
@@ -117,7 +136,13 @@ class BrokerSessions(Sessions):
         """See `Component.check`."""
         if not self._blocking and self._url.database is None and _numbers(__version__) < _numbers(_OLDEST):
             yield f"SQLAlchemy {__version__} is too old: pip install 'sqlalchemy[asyncio]>={_OLDEST}'"
-        yield from super().check(use)
+        else:
+            yield from super().check(use)
+
+    def _private_parts(self) -> Iterable[PrivateParts]:
+        yield from super()._private_parts()
+        if self.driver in private.OWN_ENGINES:
+            yield private.OWN_ENGINES[self.driver]
 
     async def _lend(self, origin: Origin | None) -> Loan:
         if not self._engines():
@@ -138,7 +163,7 @@ class BrokerSessions(Sessions):
         from sqlalchemy.ext.asyncio import create_async_engine
 
         def connect() -> object:  # `async_creator` would ignore the size of the cache
-            driver = await_only(opening := loop.create_task(origin.connect(False)))
+            driver = util.await_only(opening := loop.create_task(origin.connect(False)))
             uncached = {"prepared_statement_cache_size": 0} if getattr(driver, "pooled", False) else {}
             return engine.dialect.loaded_dbapi.connect(async_creator_fn=lambda: opening, **uncached)
 
@@ -175,13 +200,13 @@ class _SessionLoan(Loan):
 
     def __init__(self, maker: Maker, blocking: bool) -> None:
         self._maker, self._blocking = maker, blocking
-        self._run = in_handler_thread if blocking else greenlet_spawn
+        self._run = in_handler_thread if blocking else util.greenlet_spawn
         self._stack, self.watch = ExitStack(), StatementWatch()
         self._flushed: list[tuple[Session, Context]] = []  # with the context variables of its handler
         self._session: Session | None = None  # while its handler runs
         self._failed: Session | None = None
         self._given: object = None  # the session as its handler got it
-        self._read_later = False
+        self._read_later = self._on_asyncpg = False
         self._joined: set[SessionTransaction] = set()  # those of the last call that have publishes or steps
         self._begun_early: SessionTransaction | None = None  # by `join`, and not yet by the handler
 
@@ -196,7 +221,9 @@ class _SessionLoan(Loan):
         self._transaction: Transaction = connection.begin()
         self.driver, self._adapter = connection.connection.driver_connection, connection.connection.dbapi_connection
         self._stack.callback(self._discard_if_lost)
-        self.isolation = level if isinstance(level := getattr(self._adapter, "isolation_level", None), str) else None
+        self._on_asyncpg = connection.dialect.driver == "asyncpg"
+        if self._on_asyncpg and not private.ASYNCPG_ADAPTER.problem:
+            self.isolation = cast(Any, self._adapter).isolation_level
         connection.watch = self.watch
 
     def open_within(self, connection: Connection) -> None:
@@ -207,14 +234,17 @@ class _SessionLoan(Loan):
         self._stack.callback(self._transaction.close)
 
     def _discard_if_lost(self) -> None:
-        if is_lost(self.driver):
+        if self.lost or is_lost(self.driver):
             self._connection.invalidate()
 
     def begun(self, transaction: object) -> None:
-        """Keep SQLAlchemy's adapter of asyncpg from sending ``BEGIN`` and ``COMMIT`` again. Only 2.0 has the flag."""
-        for name, value in (("_transaction", transaction), ("_started", transaction is not None)):
-            if hasattr(self._adapter, name):
-                setattr(self._adapter, name, value)
+        """See `Loan.begun`."""
+        if not self._on_asyncpg:
+            return
+        if not private.ASYNCPG_ADAPTER.problem:
+            private.tell_adapter(self._adapter, transaction)
+        elif transaction is not None:  # the maker got its engine after the start
+            private.ASYNCPG_ADAPTER.require()
 
     def handle(self) -> object:
         """See `Loan.handle`."""
@@ -267,7 +297,7 @@ class _SessionLoan(Loan):
             result = raised
         finally:
             self._session, self._failed = None, session
-        return await greenlet_spawn(self._flush, session, result)
+        return await util.greenlet_spawn(self._flush, session, result)
 
     def _flush(self, session: Session, result: object) -> object:
         if not isinstance(as_outcome(result), Ack | None):
@@ -280,7 +310,7 @@ class _SessionLoan(Loan):
         if self._read_later:
             _load_expired(session)
         if (transaction := session.get_transaction()) is not None:
-            transaction._prepare_impl()  # the first half of a commit: `before_commit` listeners, and the flush
+            private.prepare_commit(transaction)
             self._flushed.append((session, context_after_commit()))
         return result
 
@@ -288,7 +318,7 @@ class _SessionLoan(Loan):
         """See `Loan.join`. It leaves the session's connection alone, because a listener may be the caller."""
         session = self._session
         savepoint = None if session is None else session.get_nested_transaction()
-        if not self._transaction.is_active or (savepoint is not None and savepoint._state.name == "DEACTIVE"):
+        if not self._transaction.is_active or (savepoint is not None and private.is_rolled_back(savepoint)):
             raise ended_within("session.begin_nested()")
         if session is None:
             return
@@ -325,9 +355,9 @@ class _SessionLoan(Loan):
         """See `Loan.own_error`. asyncpg's errors pass through SQLAlchemy's adapter first."""
         dialect = self._connection.dialect
         base: type[Exception] = dialect.loaded_dbapi.Error
-        if not isinstance(error, base):
+        if self._on_asyncpg and not isinstance(error, base):
             try:
-                cast(Any, self._adapter)._handle_exception(error)
+                private.raise_adapted(self._adapter, error)
             except (base, type(error)) as adapted:
                 error = adapted
         if not isinstance(error, base):
@@ -354,7 +384,7 @@ class _SessionLoan(Loan):
         if self._blocking:
             context.run(session.commit)
         else:  # what a listener awaits runs outside of its greenlet
-            await_only(apart(greenlet_spawn, session.commit, context))
+            util.await_only(apart(util.greenlet_spawn, session.commit, context))
 
 
 def _load_expired(session: Session) -> None:

@@ -24,6 +24,7 @@ from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.combining import Combined
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerError, CommandError
+from streamfw.private.others import UVICORN
 
 from .contracts import SqsStore
 from .endpoint import Endpoint
@@ -49,6 +50,8 @@ def require_loopback(option: str, host: str) -> None:
 
 def listen(host: str, port: int, has_keys: bool) -> socket.socket:
     """Open the port. Raises `CommandError`, also for an address other than loopback without keys."""
+    if UVICORN.problem:
+        raise CommandError(UVICORN.problem)
     if not has_keys:
         require_loopback("--host", host)
     try:

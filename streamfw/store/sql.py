@@ -36,6 +36,10 @@ class SqlStore(Contract):
     orm_drivers: ClassVar[tuple[str, ...]] = ("asyncpg", "psycopg")
     has_pool: ClassVar[bool] = False
 
+    def driver_mistakes(self, driver: str) -> Sequence[str]:
+        """Return why the installed version of one of the `orm_drivers` cannot run a transaction. Called at build."""
+        return ()
+
     def engine_url(self, blocking: bool) -> Mapping[str, str]:
         """Return the parts of SQLAlchemy's ``URL``. Without ``database``, an `Origin` opens the connections."""
         return {"drivername": "postgresql+psycopg" if blocking else "postgresql+asyncpg"}
@@ -65,8 +69,10 @@ class Origin(Protocol):
 
 class Loan(ABC):
     """A connection of an ORM, for one transaction. `driver`: the connection inside. `isolation`: the engine's level,
-    such as ``repeatable_read``, if the driver does not know it. It reports the handler's statements to `watch`."""
+    such as ``repeatable_read``, if the driver does not know it. It reports the handler's statements to `watch`.
+    The store may set `lost`, so that the ORM discards the connection."""
 
+    lost = False
     driver: object
     watch: StatementWatch
     isolation: str | None = None

@@ -14,9 +14,9 @@ from streamfw.brokerkit.spelling import unwrapped
 from streamfw.config.brokers import is_django, make_broker, options_for
 from streamfw.errors import ConfigError
 from streamfw.memory.broker import MemoryBroker
+from streamfw.private.django import running_test_class, under_django_tests
 from streamfw.store.sql import SqlStore
 from streamfw.tables.routes import RoutesTables
-from streamfw.util.django_tests import under_django_tests
 
 __all__ = ["Named", "is_elsewhere", "named_brokers", "on_test_database"]
 
@@ -99,7 +99,7 @@ def on_test_database(name: str, named: Named) -> Broker:
     from django.conf import settings
     from django.test import TestCase
 
-    from streamfw.integrations.django.real_databases import has_test_database, running_test_class
+    from streamfw.integrations.django.real_databases import has_test_database
     from streamfw.integrations.django.urls import in_memory, vendor_of
 
     assert named.alias is not None

@@ -23,6 +23,7 @@ from streamfw.memory.jobs import JobTable
 from streamfw.memory.store import Store
 from streamfw.message import Outgoing
 from streamfw.outcome import Outcome
+from streamfw.private.django import TEST_CASES, is_of_test_case
 from streamfw.util.waiting import run_in
 
 __all__ = ["OfCaller", "Uncommitted", "in_test_case"]
@@ -74,7 +75,7 @@ class Uncommitted:
         if "savepoint_commit" not in vars(caller):
             vars(caller)["savepoint_commit"] = _EndOfSavepoint(caller)
         caller.savepoint_commit.told.add(self)
-        block = [one for one in caller.atomic_blocks if one._from_testcase][-1]
+        block = [one for one in caller.atomic_blocks if is_of_test_case(one)][-1]
         self._ids.setdefault((caller, block), set()).update(one.message_id for one in messages)
 
     def register(self, hook: _Hook) -> None:
@@ -162,19 +163,22 @@ def _forget_unless_sent(hook: _Hook, jobs: JobTable, keys: Sequence[str]) -> Non
 
 def in_test_case(caller: object) -> bool:
     """Return whether `caller` is a connection of Django in the transaction of a ``TestCase``."""
-    return any(block._from_testcase for block in _blocks_of(caller))
+    return any(is_of_test_case(block) for block in _blocks_of(caller))
 
 
 def _can_roll_back(caller: object) -> bool:
     """Return whether `caller` is a connection of Django in an ``atomic()`` that can fail apart from a ``TestCase``."""
-    own = [block for block in _blocks_of(caller) if not block._from_testcase]
+    own = [block for block in _blocks_of(caller) if not is_of_test_case(block)]
     if in_test_case(caller):
         return any(block.savepoint for block in own)
     return bool(own)
 
 
 def _blocks_of(caller: Any) -> list[Any]:
-    return list(caller.atomic_blocks) if hasattr(type(caller), "on_commit") else []
+    if not hasattr(type(caller), "on_commit"):
+        return []
+    TEST_CASES.require()
+    return list(caller.atomic_blocks)
 
 
 def _unwrapped(hook: object) -> object:

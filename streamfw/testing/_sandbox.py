@@ -25,10 +25,10 @@ from streamfw.broker import Broker, UnitOfWork
 from streamfw.errors import BrokerRefused
 from streamfw.jobs import Jobs
 from streamfw.memory.broker import MemoryBroker
+from streamfw.private.django import under_django_tests
 from streamfw.publishing.path import PublishPath
 from streamfw.store.sql import SqlStore
 from streamfw.store.transactions import CallerTransactions
-from streamfw.util.django_tests import under_django_tests
 from streamfw.util.waiting import run_in, start_thread
 
 from ._databases import Named, is_elsewhere, named_brokers
@@ -282,7 +282,7 @@ class _Sandbox:
     def _join(self, app: App, name: str, address: str, own: Callable[[object], UnitOfWork], caller: Any) -> UnitOfWork:
         """Return memory if `caller` is Django's, and not in the database at `address`. Then the settings of the tests
         have replaced ``DATABASES``, and the broker is in the real one."""
-        if not hasattr(caller, "atomic_blocks") or not under_django_tests() or app._read()[0].in_tests == "live":
+        if not hasattr(caller, "vendor") or not under_django_tests() or app._read()[0].in_tests == "live":
             return own(caller)
         if not is_elsewhere(address, caller.settings_dict):
             return own(caller)

@@ -23,7 +23,7 @@ from ._clock import real_time
 from ._host import ThreadOfTest
 from ._hosted import AnyTransactionFactory, Hosted
 from ._lent import StateGiven
-from ._libraries import thread_sensitive_calls_to
+from ._libraries import check_libraries, thread_sensitive_calls_to
 from ._observations import Observations
 from ._records import Sent
 
@@ -84,6 +84,7 @@ class SyncTestApp(Observations):
         _refuse_running_loop()
         if self._loop is not None:
             raise NotRunning("a SyncTestApp is entered once; make another one for another run")
+        check_libraries()
         with ExitStack() as stack:
             self._loop = loop = _Loop()
             self._thread.attach(loop)

@@ -1,11 +1,11 @@
-"""Tells whether Django's tests run in this process, without importing Django."""
+"""Tells whether this process was started for Django's tests, without importing Django."""
 
 from __future__ import annotations
 
 import sys
 from pathlib import PurePath
 
-__all__ = ["PytestDjango", "under_django_tests"]
+__all__ = ["PytestDjango", "tests_are_started"]
 
 
 class PytestDjango:
@@ -14,17 +14,9 @@ class PytestDjango:
     loaded = False
 
 
-def under_django_tests() -> bool:
-    """Return whether ``setup_test_environment`` is in force, or is about to be."""
-    if "django.conf" not in sys.modules:
-        return False
-    if "django.test.utils" in sys.modules:
-        state = getattr(sys.modules["django.test.utils"], "_TestState", None)
-        if hasattr(state, "saved_data"):
-            return True
-    if PytestDjango.loaded or (sys.argv[1:2] == ["test"] and _is_django_command()):  # `AppConfig.ready` comes first
-        return bool(sys.modules["django.conf"].settings.configured)
-    return False
+def tests_are_started() -> bool:
+    """Return whether pytest-django or Django's command runs. ``AppConfig.ready`` comes before their environment."""
+    return PytestDjango.loaded or (sys.argv[1:2] == ["test"] and _is_django_command())
 
 
 def _is_django_command() -> bool:

@@ -22,6 +22,7 @@ from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.secrets import Secret, SecretUnavailable
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, redact
 from streamfw_postgres.errors import DRIVER_ERRORS, refuses_login, refuses_tls, translated
+from streamfw_postgres.private import ASYNCPG
 
 from .abandoned import AbandonedSessions
 from .login import Login
@@ -218,6 +219,7 @@ class Database:
             raise BrokerUnavailable(f"Postgres: connecting ({purpose}): the address leads to a read-only standby")
 
     async def _open(self, purpose: str, startup: Mapping[str, str], **options: Any) -> Session:
+        ASYNCPG.require()
         name = f"streamfw {purpose}".encode()[:63].decode("utf-8", "ignore")
         options["server_settings"] = {"application_name": name, **startup}
         if self._server is None:

@@ -14,6 +14,7 @@ from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.parameters import Borrowed
 from streamfw.store.sql import Loan, SqlStore
 from streamfw_postgres.errors import DRIVER_ERRORS
+from streamfw_postgres.private import PSYCOPG
 from streamfw_postgres.sessions.pool import HandlerPool
 from streamfw_postgres.sessions.settings import Isolation, Pooled
 
@@ -75,6 +76,10 @@ class PostgresSqlStore(SqlStore):
         """See `SqlStore.supplies`."""
         kinds = (asyncpg.Pool, BlockingPool) if pool else (asyncpg.Connection, PoolConnectionProxy)
         return issubclass(kind, kinds)
+
+    def driver_mistakes(self, driver: str) -> Sequence[str]:
+        """See `SqlStore.driver_mistakes`."""
+        return [PSYCOPG.problem] if driver == "psycopg" and PSYCOPG.problem else []
 
     async def lend_pool(self, blocking: bool) -> object:
         """See `SqlStore.lend_pool`."""

@@ -14,6 +14,7 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow, tuple_row
 
 from streamfw.store.sql import in_thread
+from streamfw_postgres.private import PSYCOPG, force_autocommit
 
 __all__ = ["PsycopgLink"]
 
@@ -24,6 +25,7 @@ class PsycopgLink:
     """Statements of a blocking connection run in a thread."""
 
     def __init__(self, driver: psycopg.Connection | psycopg.AsyncConnection) -> None:
+        PSYCOPG.require()
         self._driver, self._terminated = driver, False
         self.isolation = driver.isolation_level.name.lower() if driver.isolation_level else None
 
@@ -44,8 +46,8 @@ class PsycopgLink:
         driver = self._driver
         named = {str(place): _plain(value) for place, value in enumerate(values, 1)} or None
         text = _PARAMETER.sub(r"%(\1)s", sql.replace("%", "%%")) if values else sql
-        # Otherwise psycopg sends a BEGIN of its own. The public setter refuses a change inside a transaction.
-        autocommit, driver._autocommit = driver.autocommit, True
+        autocommit = driver.autocommit
+        force_autocommit(driver, True)  # otherwise psycopg sends a BEGIN of its own
         cursor: psycopg.Cursor | psycopg.AsyncCursor
         try:
             if isinstance(driver, psycopg.AsyncConnection):
@@ -59,7 +61,7 @@ class PsycopgLink:
             state = error.sqlstate or ("22000" if isinstance(error, psycopg.DataError) else "08006")
             raise asyncpg.PostgresError.new({"C": state, "M": str(error)}) from error
         finally:
-            driver._autocommit = autocommit
+            force_autocommit(driver, autocommit)
         while cursor.nextset():
             pass
         return cursor.statusmessage or "", found

@@ -9,8 +9,8 @@ from django.db import DEFAULT_DB_ALIAS, connections
 
 from streamfw.config.brokers import is_django
 from streamfw.errors import ConfigError
+from streamfw.private.django import under_django_tests
 from streamfw.util.django_setup import has_tasks
-from streamfw.util.django_tests import under_django_tests
 
 from .configured import Configured, configured_brokers
 from .urls import alias_of, in_memory

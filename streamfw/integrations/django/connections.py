@@ -12,6 +12,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 from django.db.transaction import TransactionManagementError
 
+from streamfw.private.django import CONNECTIONS
 from streamfw.runtime.offload.around import wrap_calls
 from streamfw.runtime.slot import SLOT
 
@@ -20,8 +21,21 @@ __all__ = ["look_after_connections"]
 
 def look_after_connections() -> None:
     """Do it from now on, in this process."""
-    wrap_calls(_like_a_request)
-    connection_created.connect(_on_connect)
+    if CONNECTIONS.warn():
+        wrap_calls(_like_a_request)
+        connection_created.connect(_on_connect)
+    else:
+        wrap_calls(_closing_old_connections)
+
+
+@contextmanager
+def _closing_old_connections() -> Generator[None, None, None]:
+    reset_queries()
+    close_old_connections()
+    try:
+        yield
+    finally:
+        close_old_connections()
 
 
 @contextmanager

@@ -14,8 +14,8 @@ from django.db import connections, router
 from streamfw.broker import Broker
 from streamfw.config.brokers import is_django
 from streamfw.errors import BrokerError, ConfigError
+from streamfw.private.django import under_django_tests
 from streamfw.store.sql import SqlStore
-from streamfw.util.django_tests import under_django_tests
 from streamfw.util.waiting import run_here, with_loop
 
 from .configured import Configured, configured_brokers

@@ -5,7 +5,6 @@ Django overwrites ``NAME`` in the settings when it creates a test database. So t
 
 from __future__ import annotations
 
-import inspect
 import json
 import os
 import socket
@@ -17,9 +16,9 @@ from typing import Final
 from urllib.parse import unquote
 
 from django.conf import settings
-from django.db.backends.base.base import BaseDatabaseWrapper
 
 from streamfw.errors import ConfigError
+from streamfw.private.django import running_test_class
 
 from .urls import Database, address_of_database
 
@@ -27,7 +26,6 @@ __all__ = [
     "has_test_database",
     "note_real_databases",
     "real_alias_of",
-    "running_test_class",
     "same_database",
     "test_alias_of",
 ]
@@ -77,12 +75,6 @@ def has_test_database(alias: str) -> bool:
     if name != str(real.get("NAME")) or name == str(database.get("TEST", {}).get("NAME") or ""):
         return True
     return alias in getattr(running_test_class(), "databases", ())  # its runner has chosen an existing database
-
-
-def running_test_class() -> type | None:
-    """Return the class of Django's running test. Only the guard that Django puts on connections knows it."""
-    guard = BaseDatabaseWrapper.ensure_connection
-    return inspect.getclosurevars(guard).nonlocals.get("cls") if inspect.isfunction(guard) else None
 
 
 def real_alias_of(address: str) -> str | None:

@@ -8,9 +8,9 @@ from __future__ import annotations
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from streamfw.config.brokers import is_django
+from streamfw.private.django import WRITE_LOCKS, under_django_tests
 from streamfw.runtime.offload import dispatch
 from streamfw.runtime.slot import SLOT
-from streamfw.util.django_tests import under_django_tests
 
 from .configured import configured_brokers
 from .urls import USED, alias_of
@@ -20,7 +20,9 @@ __all__ = ["lock_at_begin"]
 
 def lock_at_begin(connection: BaseDatabaseWrapper, **_: object) -> None:
     """Receives ``connection_created``. The option ``transaction_mode`` overrides this, and views stay as they are."""
-    if connection.vendor != "sqlite" or connection.transaction_mode is not None or under_django_tests():
+    if connection.vendor != "sqlite" or not WRITE_LOCKS.warn():
+        return
+    if connection.transaction_mode is not None or under_django_tests():
         return
     if dispatch.IN_CHILD and not USED:  # a child builds no app
         USED.update(alias_of(one.url) for one in configured_brokers() if is_django(one.url))

@@ -12,7 +12,19 @@ from typing import Any, Final, TypeAlias
 
 from django.core.exceptions import ImproperlyConfigured
 
-__all__ = ["BaseTaskBackend", "InvalidTask", "Task", "TaskResult", "base", "exceptions", "is_task", "signals"]
+from streamfw.private.django import task_results
+
+__all__ = [
+    "RESULTS",
+    "BaseTaskBackend",
+    "InvalidTask",
+    "Task",
+    "TaskResult",
+    "base",
+    "exceptions",
+    "is_task",
+    "signals",
+]
 
 _PACKAGE: Final = "django.tasks" if find_spec("django.tasks") else "django_tasks"
 if find_spec(_PACKAGE) is None:
@@ -28,6 +40,8 @@ import_module(f"{_PACKAGE}.checks")  # the backport registers them only if it is
 
 BaseTaskBackend: Final = import_module(f"{_PACKAGE}.backends.base").BaseTaskBackend
 InvalidTask: Final[type[Exception]] = getattr(exceptions, "InvalidTask", None) or exceptions.InvalidTaskError
+RESULTS: Final = task_results(_PACKAGE)
+RESULTS.warn()
 Task: TypeAlias = Any  # Django has no types
 TaskResult: TypeAlias = Any
 

@@ -20,6 +20,7 @@ from streamfw.errors import DecodeError
 from streamfw.memory.broker import MemoryBroker
 from streamfw.message import new_message_id
 from streamfw.orm.drivers import transaction_optional
+from streamfw.private.django import CALLERS
 from streamfw.publishing.options import PublishOptions
 
 from .aliases import Alias
@@ -144,6 +145,7 @@ def _seconds_until(task: Task, result: TaskResult) -> float:
 def _connection(method: str) -> BaseDatabaseWrapper:
     if asyncio._get_running_loop() is not None:
         raise SynchronousOnlyOperation(f"{method}() would block the event loop: write `await a{method}(..)`.")
+    CALLERS.require()
     return connections[DEFAULT_DB_ALIAS]
 
 

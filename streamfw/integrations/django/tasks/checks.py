@@ -9,8 +9,8 @@ from django.conf import settings
 from django.core import checks
 from django.db import DEFAULT_DB_ALIAS, connections
 
+from streamfw.private.django import under_django_tests
 from streamfw.util.django_setup import task_aliases
-from streamfw.util.django_tests import under_django_tests
 
 from .aliases import Alias
 

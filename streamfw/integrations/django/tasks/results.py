@@ -10,8 +10,9 @@ from typing import Final, NoReturn
 from django.conf import settings
 
 from streamfw.jobs.history import Details
+from streamfw.private.django import set_return_value
 
-from .api import Task, TaskResult, base
+from .api import RESULTS, Task, TaskResult, base
 from .calls import Call
 from .registry import UnknownTask
 
@@ -61,7 +62,8 @@ def result_of(details: Details, call: Call, task: Task, alias: str, status: str 
         worker_ids=[run.worker for run in history],
     )
     if status == "SUCCESSFUL" and details.result is not None:
-        object.__setattr__(result, "_return_value", json.loads(details.result))
+        RESULTS.require()
+        set_return_value(result, json.loads(details.result))
     return result
 
 

@@ -25,9 +25,10 @@ from streamfw.jobs.progress import PROGRESS, Progress
 from streamfw.jobs.recorder import MOST_BYTES, Cancelled
 from streamfw.outcome import Ack, DeadLetter, ErrorRule, Outcome, Retry
 from streamfw.parameters import LastAttempt
+from streamfw.private.django import set_return_value
 from streamfw.runtime.slot import SLOT, Slot
 
-from .api import Task, TaskResult, base, signals
+from .api import RESULTS, Task, TaskResult, base, signals
 from .calls import Call, encoded
 from .registry import find
 from .results import removed, result_of
@@ -80,7 +81,8 @@ def _run(call: Call, alias: str, sender: type, last: bool) -> bytes:
         if isinstance(error, Exception):
             raise
         raise TaskExited(f"the task has raised {error!r}") from error
-    object.__setattr__(result, "_return_value", value)
+    if not RESULTS.problem:  # only the receivers of `task_finished` read it here
+        set_return_value(result, value)
     _finish(result, "SUCCESSFUL", sender)
     return stored
 

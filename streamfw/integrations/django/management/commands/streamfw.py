@@ -32,8 +32,10 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django has no types
 
     def handle(self, *args: str, **options: Any) -> None:
         """Called by `django.core.management.call_command`. Raises `CommandError` instead of ending the process."""
+        for stream in (self.stdout, self.stderr):
+            stream.ending, stream.style_func = "", None
         try:
-            with redirect_stdout(self.stdout._out), redirect_stderr(self.stderr._out):
+            with redirect_stdout(self.stdout), redirect_stderr(self.stderr):
                 main(args)
         except SystemExit as end:
             if end.code:

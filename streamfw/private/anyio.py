@@ -1,0 +1,58 @@
+"""What streamfw uses of anyio beyond its documents."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import contextmanager
+from functools import cache
+from typing import Any, Final
+
+from streamfw.brokerkit.private import PrivateParts
+from streamfw.util.waiting import run_in
+
+__all__ = ["WORKER_THREADS", "claimed_for", "state_of_thread"]
+
+WORKER_THREADS: Final = PrivateParts(
+    "anyio",
+    "4.16.0",
+    "anyio.from_thread fails in the handlers of a SyncTestApp, and with it the providers of `def` handlers",
+    {
+        "anyio._core._eventloop": "get_async_backend threadlocals",
+        "anyio._core._eventloop:claim_worker_thread": "current_token",
+        "anyio._backends._asyncio:AsyncIOBackend": "create_cancel_scope run_async_from_thread",
+        "anyio._backends._asyncio:AsyncIOBackend.check_cancelled": "current_cancel_scope",
+    },
+)
+
+
+def state_of_thread() -> Any:
+    """Return the ``threading.local`` in which anyio remembers the loop of a thread."""
+    from anyio._core._eventloop import threadlocals
+
+    return threadlocals
+
+
+@contextmanager
+def claimed_for(loop: asyncio.AbstractEventLoop) -> Generator[None, None, None]:
+    """Let ``anyio.from_thread`` lead from this thread to `loop`."""
+    from anyio._core._eventloop import claim_worker_thread
+
+    with claim_worker_thread(_backend(), loop):
+        state_of_thread().current_cancel_scope = _backend().create_cancel_scope()
+        yield
+
+
+@cache
+def _backend() -> Any:
+    """anyio's own would block the thread, which the coroutine may need."""
+    from anyio._core._eventloop import get_async_backend
+
+    def run_async_from_thread(
+        func: Callable[..., Coroutine[Any, Any, object]], args: tuple[object, ...], token: Any
+    ) -> object:
+        return run_in(token or state_of_thread().current_token.native_token, func(*args))
+
+    return type(
+        "Backend", (get_async_backend("asyncio"),), {"run_async_from_thread": staticmethod(run_async_from_thread)}
+    )

@@ -1,0 +1,126 @@
+"""What streamfw uses of Django beyond its documents. This module does not import Django."""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from functools import cache
+from typing import Any, Final
+
+from streamfw.brokerkit.private import PrivateParts
+from streamfw.util.django_tests import tests_are_started
+
+__all__ = [
+    "CALLERS",
+    "CONNECTIONS",
+    "OUTSIDE_WRITES",
+    "TEST_CASES",
+    "TRANSACTIONS",
+    "WRITE_LOCKS",
+    "is_of_test_case",
+    "running_test_class",
+    "set_return_value",
+    "task_results",
+    "under_django_tests",
+]
+
+_WORKS: Final = "6.1.4" if sys.version_info >= (3, 12) else "5.2.20"
+_CONNECTION: Final = "django.db.backends.base.base:BaseDatabaseWrapper"
+
+TRANSACTIONS: Final = PrivateParts(
+    "Django",
+    _WORKS,
+    "its ORM cannot share the transaction of a message",
+    {
+        _CONNECTION: "connection in_atomic_block inc_thread_sharing needs_rollback queries_log run_on_commit "
+        "wrap_database_errors",
+        "django.db.utils:ConnectionHandler": "create_connection",
+    },
+)
+CALLERS: Final = PrivateParts(
+    "Django",
+    _WORKS,
+    "using= cannot take its connections",
+    {
+        _CONNECTION: "close_if_health_check_failed connection ensure_connection in_atomic_block needs_rollback "
+        "validate_no_broken_transaction wrap_database_errors"
+    },
+)
+CONNECTIONS: Final = PrivateParts(
+    "Django",
+    _WORKS,
+    "handlers may keep a connection that is lost, or that they have left in a transaction",
+    {_CONNECTION: "close_if_health_check_failed connection errors_occurred in_atomic_block is_usable"},
+)
+OUTSIDE_WRITES: Final = PrivateParts(
+    "Django",
+    _WORKS,
+    "no warning tells of a write outside of a handler's transaction",
+    {_CONNECTION: "execute_wrappers"},
+)
+WRITE_LOCKS: Final = PrivateParts(
+    "Django",
+    _WORKS,
+    "a handler's transaction on SQLite may fail with 'database is locked'",
+    {"django.db.backends.sqlite3.base:DatabaseWrapper": "allow_thread_sharing transaction_mode"},
+)
+TEST_CASES: Final = PrivateParts(
+    "Django",
+    _WORKS,
+    "messages cannot follow the transaction of a test",
+    {
+        _CONNECTION: "atomic_blocks run_on_commit savepoint_commit",
+        "django.db.transaction:Atomic": "_from_testcase savepoint",
+    },
+)
+_TEST_ENVIRONMENT: Final = PrivateParts(
+    "Django",
+    _WORKS,
+    "tests reach the real brokers, unless `manage.py test` or pytest-django runs them",
+    {"django.test.utils": "_TestState", "django.test.utils:setup_test_environment": "saved_data"},
+)
+_TEST_GUARD: Final = PrivateParts(
+    "Django",
+    _WORKS,
+    "live=True does not know the class of the running test, and may refuse a database that it lists",
+    {"django.test.testcases:SimpleTestCase.ensure_connection_patch_method": "cls", _CONNECTION: "ensure_connection"},
+)
+
+
+@cache
+def task_results(package: str) -> PrivateParts:
+    """Return what the results of tasks need of ``django.tasks``, or of its backport ``django_tasks``."""
+    library, works = ("Django", _WORKS) if package == "django.tasks" else ("django-tasks", "0.12.0")
+    names = {f"{package}.base:TaskResult": "_return_value"}
+    return PrivateParts(library, works, "the return value of a task cannot be read", names)
+
+
+def set_return_value(result: object, value: object) -> None:
+    """Give a ``TaskResult`` its value. It has no argument for that."""
+    object.__setattr__(result, "_return_value", value)
+
+
+def under_django_tests() -> bool:
+    """Return whether ``setup_test_environment`` is in force, or is about to be."""
+    if "django.conf" not in sys.modules:
+        return False
+    utils = sys.modules.get("django.test.utils")
+    is_imported = hasattr(utils, "teardown_test_environment")  # its import may be under way
+    if utils and is_imported and _TEST_ENVIRONMENT.warn() and hasattr(utils._TestState, "saved_data"):
+        return True
+    return tests_are_started() and bool(sys.modules["django.conf"].settings.configured)
+
+
+def is_of_test_case(block: Any) -> bool:
+    """Return whether an ``atomic()`` is that of a ``TestCase``."""
+    return bool(block._from_testcase)
+
+
+def running_test_class() -> type | None:
+    """Return the class of Django's running test. Only the guard that Django puts on connections knows it."""
+    from django.db.backends.base.base import BaseDatabaseWrapper
+
+    if not _TEST_GUARD.warn():
+        return None
+    guard = BaseDatabaseWrapper.ensure_connection
+    return inspect.getclosurevars(guard).nonlocals.get("cls") if inspect.isfunction(guard) else None

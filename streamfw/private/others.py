@@ -1,0 +1,42 @@
+"""The undocumented names of dishka, fast-depends and uvicorn that streamfw uses. This module imports none of them."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from streamfw.brokerkit.private import PrivateParts
+
+__all__ = ["DISHKA", "FAST_DEPENDS", "UVICORN"]
+
+DISHKA: Final = PrivateParts(
+    "dishka",
+    "1.10.1",
+    "the parameters of handlers cannot be filled from its container",
+    {
+        "dishka:AsyncContainer": "parent_container registry",
+        "dishka:AsyncContainer.__call__": "child_registry|child_registries",
+        "dishka.integrations.base": "default_parse_dependency",
+        "dishka.registry:Registry": "get_factory scope",
+    },
+)
+FAST_DEPENDS: Final = PrivateParts(
+    "fast-depends",
+    "3.0.11",
+    "the providers of Depends cannot be called",
+    {
+        "fast_depends.core": "build_call_model",
+        "fast_depends.core:CallModel": "asolve",
+        "fast_depends.dependencies:Dependant": "cast dependency use_cache",
+        "fast_depends.use": "SerializerCls",
+    },
+)
+UVICORN: Final = PrivateParts(
+    "uvicorn",
+    "0.58.0",
+    "the SQS server cannot bound the size of a request's head, or the wait for it",
+    {
+        "uvicorn.protocols.http.httptools_impl:HttpToolsProtocol": "config cycle loop on_body on_headers_complete "
+        "on_message_complete send_400_response transport",
+        "uvicorn.protocols.http.httptools_impl:RequestResponseCycle": "response_complete",
+    },
+)

@@ -1,0 +1,59 @@
+"""What streamfw uses of asyncmy and PyMySQL beyond their documents.
+
+asyncmy has an upper bound, and its names are on the path of each message. So `link` uses them directly, and
+`older_asyncmy` supplies them to the releases before 0.3.
+"""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, Final, cast
+
+import asyncmy
+from asyncmy.version import __VERSION__
+
+from streamfw.brokerkit.private import PrivateParts
+
+from .older_asyncmy import connection_type
+
+__all__ = ["ASYNCMY", "PYMYSQL", "descriptor_of", "has_broken_stream"]
+
+_IS_RECENT: Final = connection_type(__VERSION__) is asyncmy.Connection
+_OF_ALL: Final = "_encoding _read_query_result _result next_result write_packet"
+_OF_RECENT: Final = {
+    "asyncmy:Connection()": f"{_OF_ALL} _last_text_meta _next_seq_id _proto _stream_broken _text_meta_cache _transport "
+    "server_status",
+    f"{__name__}:_new_protocol()": "_closed_waiter _read_waiter",
+}
+
+ASYNCMY: Final = PrivateParts(
+    "asyncmy",
+    "0.3.0",
+    "streamfw cannot use its connections",
+    {
+        "asyncmy.connection:MySQLResult": "affected_rows description has_next rows unbuffered_active",
+        **(_OF_RECENT if _IS_RECENT else {"asyncmy:Connection()": _OF_ALL}),
+    },
+)
+PYMYSQL: Final = PrivateParts(
+    "PyMySQL",
+    "1.2.4",
+    "a statement that gets no answer blocks its transaction beyond command_timeout",
+    {"pymysql.connections:Connection": "_sock"},
+)
+
+
+def _new_protocol() -> object:
+    module: Any = asyncmy.connection
+    return module._MySQLProtocol(SimpleNamespace(create_future=lambda: None))
+
+
+def has_broken_stream(driver: Any) -> bool:
+    """Return whether an ORM's connection is one of asyncmy that has noticed its end."""
+    return _IS_RECENT and isinstance(driver, asyncmy.Connection) and bool(cast(Any, driver)._stream_broken)
+
+
+def descriptor_of(driver: Any) -> int:
+    """Return the socket of a blocking connection: that of mysqlclient, or else of PyMySQL."""
+    descriptor: int = driver.fileno() if hasattr(driver, "fileno") else driver._sock.fileno()
+    return descriptor

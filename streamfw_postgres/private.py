@@ -1,0 +1,49 @@
+"""What streamfw uses of asyncpg and psycopg beyond their documents. This module imports neither.
+
+asyncpg has an upper bound, and its names are on the path of each message. So `sessions/` uses them directly.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from streamfw.brokerkit.private import PrivateParts
+
+__all__ = ["ASYNCPG", "CHANNEL_BINDING", "PSYCOPG", "force_autocommit"]
+
+_WORKS: Final = "0.32.0"
+
+ASYNCPG: Final = PrivateParts(
+    "asyncpg",
+    _WORKS,
+    "streamfw cannot use its connections",
+    {
+        "asyncpg:Connection": "_addr _copy_in _do_execute _get_statement _listeners _on_release _params _prepare "
+        "_protocol _server_caps _top_xact _transport",
+        "asyncpg:Pool": "_acquire",
+        "asyncpg.pool:PoolConnectionHolder": "_proxy _release _setup_inactive_callback",
+        "asyncpg.pool:PoolConnectionProxy": "_con _detach _holder",
+        "asyncpg.protocol:Protocol": "_is_cancelling queries_count",
+        "asyncpg.transaction:Transaction": "_state",
+    },
+)
+CHANNEL_BINDING: Final = PrivateParts(
+    "asyncpg",
+    _WORKS,
+    "channel_binding=require is impossible",
+    {
+        "asyncpg.connect_utils": "_can_use_connection _create_ssl_connection _parse_connect_arguments",
+        "asyncpg.protocol:Protocol": "set_connection",
+    },
+)
+PSYCOPG: Final = PrivateParts(
+    "psycopg",
+    "3.3.11",
+    "an ORM on psycopg cannot share the transaction of a message",
+    {"psycopg:BaseConnection": "_autocommit"},
+)
+
+
+def force_autocommit(driver: Any, value: bool) -> None:
+    """Set ``autocommit`` of psycopg. Its public setter refuses a change inside a transaction."""
+    driver._autocommit = value
