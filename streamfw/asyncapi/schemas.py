@@ -22,7 +22,7 @@ from streamfw.message import Message
 
 from .refinements import Json, pydantic_generator, refine
 
-__all__ = ["BINARY", "Json", "Schemas", "free_key"]
+__all__ = ["BINARY", "Json", "Schemas", "free_key", "msgspec_problem"]
 
 log = logging.getLogger("streamfw")
 
@@ -35,6 +35,16 @@ _NESTED: Final = frozenset(
 )
 # A default may come from the environment or the clock. AsyncAPI's discriminator means inheritance; the tags remain.
 _LEFT_OUT: Final = frozenset({"default", "discriminator", "$defs"})
+
+
+def msgspec_problem() -> str | None:
+    """Return what is wrong if msgspec is older than the extra ``asyncapi`` asks for."""
+    if tuple(map(int, msgspec.__version__.split(".")[:2])) >= (0, 23):
+        return None
+    return (
+        f"AsyncAPI needs msgspec 0.23 or later, because the schemas of {msgspec.__version__} hide breaking changes; "
+        "install it with: pip install 'streamfw[asyncapi]'"
+    )
 
 
 def free_key(name: str, taken: Collection[str]) -> str:
@@ -51,6 +61,8 @@ class Schemas:
     """Describes annotations. `definitions` has the schemas that the descriptions refer to."""
 
     def __init__(self) -> None:
+        if problem := msgspec_problem():
+            log.warning("%s", problem)
         self.definitions: dict[str, Json] = {}
         self._keys: dict[str, str] = {}  # by fingerprint
 

@@ -13,6 +13,7 @@ import typer
 import yaml
 
 from streamfw.asyncapi import DocumentError, breaking_changes, document_of
+from streamfw.asyncapi.schemas import msgspec_problem
 from streamfw.util.printable import one_line
 
 from .app_loading import app_or_tasks, load_app
@@ -47,6 +48,8 @@ def asyncapi(
 
     With --check, compare the app with an earlier document instead. Breaking changes give exit code 1.
     """
+    if problem := msgspec_problem():
+        raise CommandError(problem)
     with redirect_stdout(sys.stderr):  # a module may print when it is imported
         app = app_or_tasks(app)
         document = document_of(load_app(app), api_version)

@@ -6,7 +6,7 @@ import asyncio
 import os
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -160,7 +160,7 @@ async def _publish_lines(
     task = bar.add_task("Publishing", total=_size(file) or None)
     async with _connected(broker, waiting) as send:
         try:
-            with bar:
+            with nullcontext() if bar.disable else bar:  # before rich 14.3, a disabled bar prints an empty line
                 async for found in json_lines(file, first, longest, lambda size: bar.advance(task, size)):
                     for start in range(0, len(found), _TOGETHER):
                         numbers, bodies = zip(*found[start : start + _TOGETHER], strict=True)

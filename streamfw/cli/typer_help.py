@@ -1,7 +1,8 @@
-"""Typer programs whose help shows no type beside flags, and whose commands get the options of their group."""
+"""Typer programs whose help shows no type beside flags, and whose commands get their group's options and no NaN."""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Any, TypeVar
@@ -52,6 +53,10 @@ class _Command(TyperCommand):
             if ctx.params[name] not in (None, False, value):
                 ctx.fail(f"--{name} is given twice, with different values; give it once")
             ctx.params[name] = value
+        for parameter in self.params:
+            value = ctx.params.get(parameter.name)
+            if isinstance(value, float) and math.isnan(value):  # before 0.29, typer's ranges let it pass
+                raise typer.BadParameter("nan is not a number", ctx, parameter)
         return super().invoke(ctx)
 
 

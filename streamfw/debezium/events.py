@@ -186,7 +186,7 @@ class _Table:
                 return self._built(before)
             except Ambiguous:
                 raise
-            except ValueError:
+            except (ValueError, msgspec.ValidationError):
                 return None
         return self._built(before)
 

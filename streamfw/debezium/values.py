@@ -92,7 +92,7 @@ class ColumnReader:
             return self._value(value, kind, self._wanted)
         except Ambiguous:
             raise
-        except (ValueError, ArithmeticError) as error:
+        except (ValueError, msgspec.ValidationError, ArithmeticError) as error:
             raise ValueError(f"column {self._name!r}: {error}") from error
 
     def _value(self, value: Any, kind: Kind | None, wanted: Wanted) -> Any:

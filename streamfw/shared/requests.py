@@ -211,4 +211,7 @@ def encode_row(row: Row) -> bytes:
 
 def decode_row(data: bytes) -> Row:
     """Undo `encode_row`. Raises like `opened`."""
-    return _decode(opened(data))
+    try:
+        return _decode(opened(data))
+    except msgspec.DecodeError as error:
+        raise ValueError(str(error)) from error

@@ -54,7 +54,10 @@ def dump(machine: Machine) -> bytes:
 
 def load(data: bytes) -> Machine:
     """Undo `dump`. Raises `ValueError` for damaged data, and `BrokerRefused` for a newer version."""
-    snapshot = msgspec.msgpack.decode(opened(data), type=_Snapshot)
+    try:
+        snapshot = msgspec.msgpack.decode(opened(data), type=_Snapshot)
+    except msgspec.DecodeError as error:
+        raise ValueError(str(error)) from error
     machine = Machine(snapshot.limits)
     machine.epoch, machine.tried = snapshot.epoch, snapshot.tried
     for counter, value in zip(_COUNTERS, snapshot.counters, strict=True):

@@ -155,7 +155,7 @@ def unpack(message: Message) -> tuple[Headers, Extras]:
         headers = message.headers
         if raw := headers.raw(EXTRAS):
             return headers, msgspec.json.decode(raw, type=Extras)
-    except (ArgumentError, ValueError, RecursionError):
+    except (ArgumentError, ValueError, msgspec.DecodeError, RecursionError):
         pass
     return headers, _NO_EXTRAS
 

@@ -32,7 +32,8 @@ def inbox(
     broker: BrokerUrl = None,
     app: AppOption = None,
     prune: Annotated[
-        float | None, typer.Option("--prune", metavar="DAYS", min=0, help="Remove marks that are older than that.")
+        float | None,
+        typer.Option("--prune", metavar="DAYS", min=0, max=1_000_000, help="Remove marks that are older than that."),
     ] = None,
     json: AsJson = False,
 ) -> None:

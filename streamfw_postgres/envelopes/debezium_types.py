@@ -365,7 +365,7 @@ def default_of(kind: ConnectType, sql: str | None) -> bytes | None:
         try:
             default = kind.write((constant[2] or constant[1].replace("''", "'")).encode())
             value = msgspec.json.decode(default)
-        except ValueError:  # a constant of another type, which the server casts
+        except (ValueError, msgspec.DecodeError):  # a constant of another type, which the server casts
             return None
         return None if value is None or (kind.write is bytes and type(value) is not int) else default
     return kind.write(kind.computed) if _CALL.match(sql) else None

@@ -19,6 +19,7 @@ import asyncpg
 import scramp  # type: ignore[import-untyped, unused-ignore]
 
 from streamfw.errors import BrokerRefused
+from streamfw_postgres.private import CHANNEL_BINDING
 
 __all__ = ["connect_bound"]
 
@@ -33,6 +34,7 @@ async def connect_bound(
     connection_class: type[asyncpg.Connection] = asyncpg.Connection, **arguments: object
 ) -> asyncpg.Connection:
     """Like `asyncpg.connect`, without its time limit. Raises `BrokerRefused` if the login cannot be bound."""
+    CHANNEL_BINDING.require()
     parse = _private.connect_utils._parse_connect_arguments
     given = _DEFAULTS | arguments
     addresses, parameters, config = parse(**{name: given[name] for name in inspect.signature(parse).parameters})
@@ -134,6 +136,8 @@ class _Binding(asyncio.Protocol):
             )
         if step == _SASL:
             channel = ("tls-server-end-point", self._transport.get_extra_info("ssl_object"))
+            if hasattr(scramp, "make_channel_binding"):  # before 1.5, the client takes only the certificate's hash
+                channel = scramp.make_channel_binding(*channel)
             # The server takes the user from the startup message.
             self._scram = scramp.ScramClient([_MECHANISM.decode()], "*", self._password, channel_binding=channel)
             first = self._scram.get_client_first().encode()

@@ -143,11 +143,25 @@ async def shares_processes(session: Session, connect: Callable[[], Awaitable[Ses
                     return True
         return False
     except asyncpg.PostgresError as error:
-        if "statement pooling" in f"{error} {error.__cause__}":
+        # Before 0.32, asyncpg drops the last words of a pooler that closes the connection.
+        unexplained = isinstance(error, asyncpg.ConnectionDoesNotExistError) and error.__cause__ is None
+        if "statement pooling" in f"{error} {error.__cause__}" or (unexplained and await _closes_at_begin(session)):
             raise BrokerRefused("Postgres: the pooler allows no transactions: use pool_mode=transaction") from error
         raise
     finally:
         other.terminate()
+
+
+async def _closes_at_begin(session: Session) -> bool:
+    """Return whether a session answers a statement, and is closed for beginning a transaction. An outage raises."""
+    if session.is_closed():
+        return False
+    await session.execute("select")
+    try:
+        await session.execute("begin")
+    except asyncpg.ConnectionDoesNotExistError:
+        return True
+    return False
 
 
 async def _runs_in(session: Session, process: int) -> bool:

@@ -76,7 +76,7 @@ def test_a_subclass_of_str_is_its_text(codec: Codec) -> None:
 @pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()], ids=["json", "msgpack"])
 def test_what_is_not_the_annotation_is_refused(codec: Codec) -> None:
     for annotation in (Order, Plain, Typed, Model):
-        with pytest.raises(ValueError):
+        with pytest.raises((msgspec.ValidationError, pydantic.ValidationError)):
             codec.decoder(annotation)(codec.encode({"id": "text"}))
     with pytest.raises(ValueError):
         codec.decoder(Model)(codec.encode({"id": -1, "at": NOW}))
@@ -167,7 +167,7 @@ def test_models_are_written_by_alias_wherever_they_stand() -> None:
     ],
 )
 def test_what_pydantic_forbids_reaches_no_handler(codec: Codec, annotation: Any, value: Any) -> None:
-    with pytest.raises(ValueError):
+    with pytest.raises((msgspec.ValidationError, pydantic.ValidationError)):
         codec.decoder(annotation)(codec.encode(value))
 
 

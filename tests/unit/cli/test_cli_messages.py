@@ -124,6 +124,10 @@ def test_a_wrong_number_is_a_wrong_command_line(run: Run, url: str) -> None:
     assert run("publish", "orders", "x", "--broker", url, "--delay", "-1")[0] == 2
     assert run("publish", "orders", "x", "--broker", url, "--delay", "nan")[0] == 2
     assert run("publish", "orders", "x", "--broker", url, "--count", "0")[0] == 2
+    assert run("dashboard", "--broker", url, "--late", "nan")[0] == 2  # it has no range
+    assert run("forget", "--broker", url, "--unread", "nan")[0] == 2
+    for days in ("nan", "inf"):
+        assert run("postgres", "inbox", "--broker", url, "--prune", days)[0] == 2
 
 
 @pytest.mark.parametrize("command", [["publish", "orders", "x"], ["dlq", "list", "orders.dead"]])
