@@ -58,10 +58,13 @@ newest: .venv/.test
 	@echo "passed on $$(.cache/newest/bin/python --version) with Django $$(.cache/newest/bin/python -m django --version)"
 	scripts/newest-servers $(ARGS)
 
-# The tests of `make test` on the lowest versions that pyproject.toml allows.
+# Resolves all extras beside other packages. Then the tests of `make test` on the lowest versions that pyproject.toml
+# allows. With ARGS, those of AsyncAPI are left out.
 lowest: .venv/.test
 	scripts/other-venv lowest
-	.cache/lowest/bin/python -m pytest -n $(WORKERS) --dist loadgroup $(NO_SITE) $(ARGS)
+	.cache/lowest/bin/python scripts/beside.py
+	$(if $(ARGS),,PYTHONPATH=$(CURDIR)/.cache/lowest/asyncapi .cache/lowest/bin/python -m pytest -n 2 tests/asyncapi)
+	.cache/lowest/bin/python -m pytest -n $(WORKERS) --dist loadgroup $(NO_SITE) --ignore tests/asyncapi $(ARGS)
 
 # Ten minutes for each of our parsers. ARGS='--seconds 20 --only journal' is shorter.
 fuzz: .venv/.test .venv/.fuzz

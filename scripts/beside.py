@@ -1,0 +1,72 @@
+"""Resolves ``streamfw[all]`` beside packages that teams have: their newest releases, and those of a year ago.
+
+Each neighbour is first resolved alone. Beside streamfw it must keep that version, because a resolver that meets a
+conflict falls back to an older release in silence. Needs uv; `make lowest` runs it.
+"""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from datetime import date, timedelta
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parent.parent
+TEAMS = (  # the packages of one team are installed together
+    ("faststream[cli,kafka,rabbit,redis]", "celery[redis]", "django"),
+    ("prefect",),
+)
+# The extra `kafka` of FastStream admits our oldest aiokafka from 0.6.6 on. So an older FastStream is checked without
+# that extra, and 0.6.6 with it.
+KAFKA_SINCE = (0, 6, 6)
+PYTHON = "3.13"  # Django 6 needs 3.12
+
+
+class Conflict(Exception):
+    """The packages cannot be installed together. Has the resolver's explanation."""
+
+
+def resolve(requirements: list[str], until: date | None = None) -> dict[str, str]:
+    """Return the version of each package that uv would install, from the releases up to a day. Raises `Conflict`."""
+    command = [sys.executable, "-m", "uv", "pip", "compile", "-", "--quiet", "--python-version", PYTHON]
+    if until is not None:
+        command += ["--exclude-newer", until.isoformat()]
+    ended = subprocess.run(command, input="\n".join(requirements), capture_output=True, text=True, check=False)
+    if ended.returncode:
+        raise Conflict(ended.stderr)
+    return dict(re.findall(r"^([\w.-]+)==(\S+)", ended.stdout, re.MULTILINE))
+
+
+def pins_of(team: tuple[str, ...], until: date | None) -> Iterator[list[str]]:
+    """Yield the team's requirements, pinned to the releases that it had on a day."""
+    alone = resolve(list(team), until)
+    pins = [f"{one}=={alone[one.partition('[')[0]]}" for one in team]
+    faststream = alone.get("faststream")
+    if faststream is None or tuple(map(int, re.findall(r"\d+", faststream))) >= KAFKA_SINCE:
+        yield pins
+        return
+    yield [one.replace("kafka,", "") for one in pins]
+    yield [f"{team[0]}=={'.'.join(map(str, KAFKA_SINCE))}", *pins[1:]]
+
+
+def fits(pins: list[str]) -> bool:
+    """Print and return whether streamfw installs beside these releases."""
+    try:
+        resolve([*pins, f"streamfw[all] @ {ROOT.as_uri()}"])
+    except Conflict as conflict:
+        print(f"FAILED: streamfw[all] does not install beside {' '.join(pins)}\n{conflict}", file=sys.stderr)
+        return False
+    print(f"streamfw[all] installs beside {' '.join(pins)}")
+    return True
+
+
+def main() -> int:
+    a_year_ago = date.today() - timedelta(days=365)
+    results = [fits(pins) for team in TEAMS for until in (None, a_year_ago) for pins in pins_of(team, until)]
+    return 0 if all(results) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
