@@ -16,6 +16,7 @@ __all__ = [
     "DRIVER_ERRORS",
     "MIGRATE",
     "breaks_connection",
+    "cannot_run",
     "is_data_error",
     "is_locked",
     "refuses_login",
@@ -59,6 +60,7 @@ _PERMANENT = (
 _AWAITS_STANDBY = "synchronized_standby_slots"
 _OF_DATA = ("21", "22", "23", "27", "44")
 _BREAKS = ("08", "25P03", "25P04", "57P", "58")
+_NOT_OF_STATEMENT = ("08", "25P", "28", "3D", "40", "53", "55P03", "57", "58030")
 # asyncpg's messages for a connection that has ended.
 _LOST = re.compile("closed|released back to the pool")
 
@@ -120,6 +122,14 @@ def breaks_connection(error: BaseException) -> bool:
     if isinstance(error, asyncpg.PostgresError):
         return (error.sqlstate or "08").startswith(_BREAKS)
     return not isinstance(error, asyncpg.DataError | UnicodeError)
+
+
+def cannot_run(error: BaseException | None) -> bool:
+    """Return whether the server refuses a statement itself, and not the login or the moment. Providers have codes of
+    their own for a function that they lack: that of Aurora is 0A000."""
+    if not isinstance(error, asyncpg.PostgresError):
+        return False
+    return not (error.sqlstate or "08").startswith(_NOT_OF_STATEMENT)
 
 
 def is_locked(error: BrokerError) -> bool:

@@ -8,6 +8,7 @@ from typing import Final
 from streamfw.broker import Subscription
 from streamfw.shared.options import Shared
 from streamfw.tables import QueueTable
+from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .addresses import address_of_dsn
@@ -76,7 +77,7 @@ async def room_warnings(
     """Warn if the server, the role or the database has too few free connections. `few`: the app has no handlers.
     Raises `BrokerError`."""
     needed = connections_needed(subscriptions, settings) - (SHARED - FEW if few else 0)
-    free, most, kind, name = await role.row(_ROOM)
+    ((free, most, kind, name),) = await fetch_facts(role, _ROOM)
     if needed - 1 <= free:  # this connection is already open
         return []
     owner, limit, mend = "the server", f"max_connections={most}", "max_connections"

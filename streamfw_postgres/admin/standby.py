@@ -7,6 +7,7 @@ from typing import Final
 import msgspec
 
 from streamfw.errors import BrokerError
+from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.wal.setup import LogServer
 
 __all__ = ["StandbyState", "read_standby"]
@@ -31,16 +32,19 @@ async def read_standby(server: LogServer) -> StandbyState:
     """Compare the standby with its primary. Raises `BrokerError` only if the primary fails."""
     if not server.is_standby:
         return StandbyState()
-    written, name = await server.primary.value(_WRITTEN), f"the standby {server.log_host} of log_host="
+    ((written,),) = await fetch_facts(server.primary, _WRITTEN)
+    name = f"the standby {server.log_host} of log_host="
     try:
-        found = await server.reader.fetch(_REPLAYED)
+        found = await fetch_facts(server.reader, _REPLAYED)
     except BrokerError as error:
         return StandbyState(True, problem=f"{name} cannot be asked for its slots: {error}", error=error)
     if not found:  # it was promoted
         return StandbyState()
     ((replayed, is_paused, is_connected),) = found
-    if written <= replayed:
+    if written is None or replayed is None or written <= replayed:
         return StandbyState(True)
     if is_paused:
         return StandbyState(True, written - replayed, f"{name} has paused its replay")
-    return StandbyState(True, written - replayed, "" if is_connected else f"{name} has no connection to its primary")
+    if is_connected or "pg_stat_wal_receiver" in server.reader.refused:
+        return StandbyState(True, written - replayed)
+    return StandbyState(True, written - replayed, f"{name} has no connection to its primary")

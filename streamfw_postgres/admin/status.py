@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncpg
 import msgspec
 
+from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.schema.row_states import LOCKS_SQL, counts_of
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
@@ -91,7 +92,7 @@ class Status(msgspec.Struct, frozen=True):
 async def read_status(role: DedicatedConnection, schema: str) -> Status:
     """Read the status. Raises `BrokerError`."""
     queues = await role.fetch(placed(QUEUES_SQL, schema))
-    table = await role.row(placed(TABLE_SQL, schema))
+    (table,) = await fetch_facts(role, placed(TABLE_SQL, schema))
     return Status(tuple(map(_status_of, queues)), TableStatus(*table))
 
 

@@ -7,18 +7,29 @@ cancelled, because that would show their commits to others before the standby ha
 
 from __future__ import annotations
 
+import logging
 import time
+from functools import cache
 from typing import Final
 
+import asyncpg
+
 from streamfw.errors import BrokerUnavailable
+from streamfw_postgres.errors import cannot_run
 
 from .settings import Session
 
 __all__ = ["AbandonedSessions"]
 
+log = logging.getLogger("streamfw.postgres")
 _LOOK_AGAIN: Final = 0.5  # seconds
 _ACTIVE: Final = """select pid, wait_event = 'SyncRep' from pg_catalog.pg_stat_activity
 where pid = any($1::int[]) and state = 'active' and usename = session_user"""
+
+
+@cache
+def _warn_once(refusal: str) -> None:
+    log.warning("whether earlier commits still wait for a synchronous standby is not checked: %s", refusal)
 
 
 class AbandonedSessions:
@@ -37,12 +48,21 @@ class AbandonedSessions:
     async def admit(self, session: Session, purpose: str) -> None:
         """Watch a new session. Raises `BrokerUnavailable` instead if commits wait."""
         if pids := list(self._pids):
-            active = await session.fetch(_ACTIVE, pids)
+            active = await self._active(session, pids)
             self._pids -= set(pids) - {row[0] for row in active}
             self._waiting = sum(bool(row[1]) for row in active)
             if self._waiting:
                 raise self._refusal(purpose)
         session.on_terminate = lambda pid: self._pids.add(pid)
+
+    async def _active(self, session: Session, pids: list[int]) -> list[asyncpg.Record]:
+        try:
+            return await session.fetch(_ACTIVE, pids)
+        except asyncpg.PostgresError as error:
+            if not cannot_run(error):
+                raise
+            _warn_once(str(error))
+            return []
 
     def _refusal(self, purpose: str) -> BrokerUnavailable:
         return BrokerUnavailable(

@@ -60,6 +60,7 @@ class DedicatedConnection:
         "_session",
         "_timeout",
         "pid",
+        "refused",
         "statements",
     )
 
@@ -73,6 +74,7 @@ class DedicatedConnection:
         self._closed = False
         self._expired = False
         self.pid = 0
+        self.refused: dict[str, float] = {}  # see `fetch_facts`
         self.statements = 0
 
     @property

@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from streamfw.errors import BrokerUnavailable
+from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.schema.identifiers import placed
 
 from .gaps import Gaps
@@ -27,12 +28,12 @@ if TYPE_CHECKING:
     from .change import Wal
     from .setup import LogServer, SlotPlan
 
-__all__ = ["UNUSED_SQL", "Continuity", "carry_over", "forget"]
+__all__ = ["Continuity", "carry_over", "forget", "unused_start"]
 
 # $1 slot. Its beginning, if it has never decoded a transaction. A slot has no other sign of its age. A crash also
 # clears the statistics, but then the slot begins before the end of the recovery. After a restart, only
 # the `Lineage` tells of that crash.
-UNUSED_SQL: Final = """
+_UNUSED: Final = """
 select restart_lsn from pg_replication_slots left join pg_stat_replication_slots s using (slot_name)
 where slot_name = $1 and coalesce(s.total_txns, 0) = 0 and s.stats_reset is null
 and (pg_is_in_recovery() or restart_lsn >= coalesce(pg_last_wal_replay_lsn(), '0/0'))"""
@@ -148,7 +149,7 @@ class Continuity:
         # The slot before the record, because another process writes the record before it uses the slot.
         server, plan = self._server, self._plan
         found = await read_surroundings(server, plan)
-        unused_from = await server.reader.value(UNUSED_SQL, plan.slot)
+        unused_from = await unused_start(server, plan.slot)
         is_kept = found is not None and not created and await is_from_upgrade(server, plan)
         record = await self._record()
         before = self._lineage if record is None or record.lineage is None else record.lineage
@@ -281,6 +282,12 @@ class Continuity:
             await self._records.write(_STORE, plan.slot, msgspec.json.encode(kept).decode())
             if record is None and self.gaps.unstored:
                 await self.gaps.refresh()
+
+
+async def unused_start(server: LogServer, slot: str) -> int | None:
+    """Return where a slot begins, if it has never decoded a transaction. Raises `BrokerError`."""
+    rows = await fetch_facts(server.reader, _UNUSED, slot)
+    return rows[0][0] if rows else None
 
 
 async def carry_over(sql: asyncpg.Connection, schema: str, plan: SlotPlan) -> None:

@@ -35,7 +35,7 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from . import table_copies
 from .change import COPY_PREFIX, Wal
-from .continuity import UNUSED_SQL
+from .continuity import unused_start
 from .pgoutput import UNCHANGED, ChangedRow, LogicalMessage, Relation, Transaction, packed_values
 from .rows import key_of
 from .setup import LogServer, SlotPlan
@@ -129,7 +129,7 @@ class Copier:
 
     async def check_slot(self, server: LogServer) -> None:
         """Start all copies again if the slot is newer than they are. Call it before the slot is read."""
-        start = await server.reader.value(UNUSED_SQL, self._plan.slot)
+        start = await unused_start(server, self._plan.slot)
         if start is None or not await server.primary.value(table_copies.USABLE_SQL, self._schema):
             return
         if await server.primary.fetch(placed(table_copies.OUTDATED_SQL, self._schema), self._plan.slot, start):

@@ -15,6 +15,7 @@ from typing import Final
 
 from streamfw.brokerkit.cancellation import ended
 from streamfw.errors import BrokerError
+from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.sessions.database import Database
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
@@ -74,7 +75,9 @@ class FailoverWatch:
         if facts.version < FAILOVER_SLOTS:
             return
         physical = {name: (active, feedback) for name, active, feedback in await primary.fetch(_PHYSICAL)}
-        faults = list(_faults_of_primary(facts, physical, await primary.value(_SYNCHRONIZES)))
+        ((synchronizes,),) = await fetch_facts(primary, _SYNCHRONIZES)
+        is_unknown = not primary.refused.keys().isdisjoint(("pg_stat_activity", "pg_stat_replication"))
+        faults = list(_faults_of_primary(facts, physical, synchronizes or is_unknown))
         kept = [name for (name,) in await primary.fetch(_FAILOVER, list(slots))]  # the reader alters the others
         for more in await asyncio.gather(*(self._ask(host, sorted(kept)) for host in self._hosts)):
             faults += more

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
-from streamfw.errors import BrokerRefused
+from streamfw_postgres.optional_facts import fetch_facts
 
 if TYPE_CHECKING:
     from .setup import LogServer, SlotPlan
@@ -33,11 +33,11 @@ __all__ = [
 KEEPS_SLOTS: Final = 17  # the first version whose slots pg_upgrade keeps
 TIMELINE_SQL: Final = "('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int"
 _PRIMARY: Final = f"""
-select system_identifier::text, {TIMELINE_SQL}, current_setting('server_version_num')::int / 10000,
+select (select system_identifier from pg_control_system())::text, {TIMELINE_SQL},
+  current_setting('server_version_num')::int / 10000,
   array_remove(regexp_split_to_array(lower(coalesce(current_setting('synchronized_standby_slots', true), '')),
     '[ ,"]+'), ''),
-  current_setting('primary_slot_name'), coalesce(pg_last_wal_receive_lsn() >= pg_last_wal_replay_lsn(), false)
-from pg_control_system()"""
+  current_setting('primary_slot_name'), coalesce(pg_last_wal_receive_lsn() >= pg_last_wal_replay_lsn(), false)"""
 # $1 slot. Older servers lack two of the columns.
 _SLOT: Final = """
 select coalesce(confirmed_flush_lsn - '0/0', 0)::bigint, to_jsonb(s) @> '{"failover": true}',
@@ -136,11 +136,11 @@ class Surroundings(msgspec.Struct, frozen=True):
 
 async def read_surroundings(server: LogServer, plan: SlotPlan) -> Surroundings | None:
     """Return None if the slot is missing, or a managed server does not tell. Raises `BrokerError`."""
-    try:
-        system, timeline, version, awaited, own_slot, has_streamed = await server.primary.row(_PRIMARY)
-    except BrokerRefused:
+    ((system, timeline, version, awaited, own_slot, has_streamed),) = await fetch_facts(server.primary, _PRIMARY)
+    if system is None or timeline is None:
         return None
-    for position, failover, synced, on_standby, start, counted_since in await server.reader.fetch(_SLOT, plan.slot):
+    slots = await fetch_facts(server.reader, _SLOT, plan.slot)
+    for position, failover, synced, on_standby, start, counted_since in slots:
         lineage = Lineage(
             system,
             timeline,
@@ -158,15 +158,9 @@ async def read_surroundings(server: LogServer, plan: SlotPlan) -> Surroundings |
 
 async def precedes_recovery(server: LogServer, plan: SlotPlan) -> bool:
     """Return whether the slot may have existed at the last crash or failover. Raises `BrokerError`."""
-    try:
-        return bool(await server.reader.value(_PRECEDES_RECOVERY, plan.slot))
-    except BrokerRefused:
-        return False  # a managed server does not tell
+    return any(precedes for (precedes,) in await fetch_facts(server.reader, _PRECEDES_RECOVERY, plan.slot))
 
 
 async def is_from_upgrade(server: LogServer, plan: SlotPlan) -> bool:
     """Return whether a slot that nobody has read yet looks as ``pg_upgrade`` leaves it. Raises `BrokerError`."""
-    try:
-        return bool(await server.reader.value(_FROM_UPGRADE, plan.slot, plan.publication))
-    except BrokerRefused:
-        return False  # a managed server does not tell
+    return any(is_kept for (is_kept,) in await fetch_facts(server.reader, _FROM_UPGRADE, plan.slot, plan.publication))

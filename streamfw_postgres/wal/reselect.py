@@ -16,6 +16,7 @@ import asyncpg
 
 from streamfw.errors import BrokerRefused
 from streamfw_postgres.errors import is_data_error
+from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .columns import names_today
@@ -64,7 +65,7 @@ class Reselector:
         """Wait until these transactions are visible. Before that, the table has older values."""
         began = time.monotonic()
         while True:
-            snapshot, waits_for_us = await self._role.row(_SNAPSHOT)
+            ((snapshot, waits_for_us),) = await fetch_facts(self._role, _SNAPSHOT)
             if not any(map(unseen_by(snapshot), xids)):
                 return
             if waits_for_us and (self._warned or time.monotonic() - began > _STANDBY):

@@ -9,6 +9,7 @@ import asyncpg
 import msgspec
 
 from streamfw.errors import BrokerRefused
+from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 if TYPE_CHECKING:
@@ -33,7 +34,7 @@ select current_setting('server_version_num')::int / 10000, pg_is_in_recovery(),
       then (setting ~ 'dbname\\s*=|^postgres(ql)?://[^/]*/[^?]')::text else setting end)::text
     from pg_settings where name in ('wal_level', 'max_wal_senders', 'hot_standby_feedback', 'primary_slot_name',
       'primary_conninfo', 'sync_replication_slots', 'synchronized_standby_slots', 'synchronous_standby_names'))"""
-_CLUSTER: Final = "select system_identifier from pg_control_system()"
+_CLUSTER: Final = "select (select system_identifier from pg_control_system())"
 # Always fails for its position, but the server checks the right to use slots first.
 _MAY_REPLICATE: Final = "select pg_replication_slot_advance($1, '0/0')"
 
@@ -134,10 +135,7 @@ async def _check_log_host(server: LogServer, facts: ServerFacts) -> list[str]:
 
 async def _cluster_of(role: DedicatedConnection) -> int | None:
     """Return the system identifier. None if a provider keeps it from its users."""
-    try:
-        identifier: int = await role.value(_CLUSTER)
-    except BrokerRefused:
-        return None
+    identifier: int | None = (await fetch_facts(role, _CLUSTER))[0][0]
     return identifier
 
 

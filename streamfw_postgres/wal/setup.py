@@ -14,6 +14,7 @@ import msgspec
 from streamfw.broker import Subscription
 from streamfw.brokerkit.cancellation import ended
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .change import LogSource, Wal
@@ -175,7 +176,7 @@ def slot_mistakes(subscriptions: Iterable[Subscription]) -> list[str]:
 
 async def read_slots(role: DedicatedConnection, name: str | None = None) -> Sequence[SlotStatus]:
     """Return the status of all slots of the server, or of one. Raises `BrokerError`."""
-    rows = await role.fetch(_SLOTS, name)
+    rows = await fetch_facts(role, _SLOTS, name)
     return [msgspec.structs.replace(SlotStatus(*facts), reason=why_lost(reason)) for *facts, reason in rows]
 
 
@@ -265,7 +266,7 @@ async def _create_slot(server: LogServer, statement: str) -> None:
     whose long transactions overlap."""
     limits = f"set local lock_timeout = 0; set local statement_timeout = '{_CREATING}s'"
     text = "a new replication slot waits for open transactions in any database of the server (pids %s, oldest first)"
-    pids, prepared = await server.primary.row(_WRITERS)
+    ((pids, prepared),) = await fetch_facts(server.primary, _WRITERS)
     more = f", and for the prepared transactions {prepared}, which need `commit prepared`" if prepared else ""
     warning = asyncio.get_running_loop().call_later(_SLOW, log.warning, text + "%s", pids, more)
     try:
@@ -280,7 +281,7 @@ async def _create_on_standby(server: LogServer, sql: str) -> None:
     if not await server.reader.value("select pg_is_in_recovery()"):  # it was promoted, and is the URL's server too
         await _create_slot(server, sql)
         return
-    is_paused, delay = await server.reader.row(_HELD_BACK)
+    ((is_paused, delay),) = await fetch_facts(server.reader, _HELD_BACK)
     if delay >= _REPLAYED:
         raise BrokerRefused(
             f"Postgres: the standby of log_host= waits {delay:g} s with each commit (recovery_min_apply_delay), and a "

@@ -11,6 +11,7 @@ import msgspec
 
 from streamfw.errors import BrokerError
 from streamfw_postgres.errors import breaks_connection
+from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.schema.migrations import Migration, Part
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
@@ -69,7 +70,7 @@ class SlotRecords:
         if not await self._is_readable():
             return []
         try:
-            rows = await self._role.fetch(placed(_READ, self._schema), slot)
+            rows = await fetch_facts(self._role, placed(_READ, self._schema), slot)
         except BrokerError as error:
             if not isinstance(error.__cause__, asyncpg.UndefinedTableError | asyncpg.InsufficientPrivilegeError):
                 raise

@@ -16,6 +16,8 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple
 
+from streamfw_postgres.optional_facts import fetch_facts
+
 from .gaps import Gaps
 from .lineage import TIMELINE_SQL
 from .setup import LogServer, SlotPlan
@@ -33,7 +35,7 @@ from pg_current_snapshot() now"""
 _STANDBY: Final = """
 select pg_is_in_recovery(), coalesce(pg_last_wal_replay_lsn() - '0/0', 0)::bigint, pg_postmaster_start_time()::text,
   pg_snapshot_xmin(pg_current_snapshot())::text::bigint"""
-_REPLAYED: Final = "select (pg_last_wal_replay_lsn() - '0/0')::bigint where pg_is_in_recovery()"
+_REPLAYED: Final = "select case when pg_is_in_recovery() then (pg_last_wal_replay_lsn() - '0/0')::bigint end"
 # The primary's timeline began at the end of its last recovery, or earlier.
 _ENDS: Final = f"""
 select {TIMELINE_SQL}, (pg_current_wal_insert_lsn() - '0/0')::bigint,
@@ -82,7 +84,12 @@ class StandbyLag:
     async def look(self, tables: Sequence[int], is_copying: bool) -> None:
         """Take a sample. `tables`: the subscribed ones, with their partitions. `is_copying`: a copy waits for its mark
         in the log. Raises `BrokerError`."""
-        now = _Sample(time.monotonic(), *await self._server.primary.row(_SAMPLE, tables))
+        taken_at = time.monotonic()
+        (facts,) = await fetch_facts(self._server.primary, _SAMPLE, tables)
+        if facts[0] is None:  # the server does not tell its position
+            self._waiting, self.committed = None, 0
+            return
+        now = _Sample(taken_at, *facts)
         other_log = await self._other_log() if self._server.is_standby else None
         if other_log is not None:
             self._reached = None  # it says nothing about this log
@@ -101,10 +108,12 @@ class StandbyLag:
     async def _other_log(self) -> str | None:
         """Return an obstacle if the standby is not in the primary's log. Report a gap if it can never get there."""
         server = self._server
-        replayed = await server.reader.value(_REPLAYED)  # first, because the primary moves on
+        ((replayed,),) = await fetch_facts(server.reader, _REPLAYED)  # first, because the primary moves on
         if replayed is None:
             return None
-        timeline, end, recovered = await server.primary.row(_ENDS)
+        ((timeline, end, recovered),) = await fetch_facts(server.primary, _ENDS)
+        if timeline is None:
+            return None
         if timeline != self.timeline or replayed > end:
             self.timeline = await self._read_timeline()
         if timeline == self.timeline and replayed <= end:
@@ -133,7 +142,7 @@ class StandbyLag:
             if slots := await server.primary.value(_AWAITED, sample.position):
                 return f"wait for {slots} in synchronized_standby_slots. Start that standby, or remove it there"
             return None
-        follows, replayed, started, oldest = await server.reader.row(_STANDBY)
+        ((follows, replayed, started, oldest),) = await fetch_facts(server.reader, _STANDBY)
         if not follows:
             if started == sample.started:  # it is the primary itself
                 return None
