@@ -10,6 +10,7 @@ from typing import Any, cast
 
 import psycopg
 
+from streamfw.brokerkit.keepalive import IDLE, INTERVAL, PROBES
 from streamfw.store.sql import in_thread
 
 from .login import KEEPALIVES, Login
@@ -49,4 +50,5 @@ def _transport_of(url: str) -> dict[str, str]:
     if given.get("sslrootcert") == "system":
         # libpq refuses a weaker mode, and the OpenSSL in psycopg's wheel has another folder of certificates.
         given |= {"sslmode": "verify-full", "sslrootcert": ssl.get_default_verify_paths().cafile or "system"}
-    return given
+    probes = {"keepalives_idle": IDLE, "keepalives_interval": INTERVAL, "keepalives_count": PROBES}
+    return {name: str(value) for name, value in probes.items()} | given

@@ -16,6 +16,7 @@ from urllib.parse import parse_qsl
 
 import asyncpg
 
+from streamfw.brokerkit.keepalive import IDLE_OPTION, keep_alive
 from streamfw.brokerkit.secrets import Secret, SecretUnavailable, certificate_alert
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 
@@ -24,7 +25,7 @@ __all__ = ["BINDINGS", "KEEPALIVES", "Login"]
 BINDINGS: Final = ("disable", "prefer", "require")
 KEEPALIVES: Final = {
     "keepalives": (socket.SOL_SOCKET, "SO_KEEPALIVE"),
-    "keepalives_idle": (socket.IPPROTO_TCP, "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"),
+    "keepalives_idle": (socket.IPPROTO_TCP, IDLE_OPTION),
     "keepalives_interval": (socket.IPPROTO_TCP, "TCP_KEEPINTVL"),
     "keepalives_count": (socket.IPPROTO_TCP, "TCP_KEEPCNT"),
     "tcp_user_timeout": (socket.IPPROTO_TCP, "TCP_USER_TIMEOUT"),
@@ -140,14 +141,15 @@ def _file_mistake(given: Mapping[str, str]) -> str | None:
 
 
 def _keep_alive(connection: Any, given: Mapping[str, str]) -> None:
-    """Set the socket's options. As in libpq, 0 leaves the system's value, and options that it lacks are ignored."""
-    if given.keys().isdisjoint(KEEPALIVES) or given.get("keepalives") == "0":
+    """Set the socket's options. 0 leaves the default, and options that the system lacks are ignored."""
+    if given.get("keepalives") == "0":
         return
+    keep_alive(connection._transport)
     own = connection._transport.get_extra_info("socket")
     if own is None or own.family not in (socket.AF_INET, socket.AF_INET6):
         return
     for name, (level, option) in KEEPALIVES.items():
-        if (value := int(given.get(name, name == "keepalives"))) and hasattr(socket, option):
+        if (value := int(given.get(name, 0))) and hasattr(socket, option):
             try:
                 own.setsockopt(level, getattr(socket, option), value)
             except OSError as error:

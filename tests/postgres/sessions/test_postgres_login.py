@@ -68,11 +68,12 @@ async def test_pasted_urls_connect(role, query):
     assert await encrypted(f' "{role.url(query).replace("postgresql", "PostgreSQL+asyncpg")}"\r\n')
 
 
-async def test_keepalives_reach_the_socket(role):
-    connection = await Login(split_url(role.url("keepalives=1&keepalives_interval=17"))[0]).connect()
+@pytest.mark.parametrize(("query", "interval"), [("keepalives=1&keepalives_interval=17", 17), ("", 10)])
+async def test_keepalives_reach_the_socket(role, query, interval):
+    connection = await Login(split_url(role.url(query))[0]).connect()
     own = connection._transport.get_extra_info("socket")
     assert own.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-    assert own.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL) == 17
+    assert own.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL) == interval
     await connection.close()
 
 
