@@ -1,5 +1,9 @@
 # Alert rules for apps of streamfw. Name this file under `rule_files` in prometheus.yml, and adapt the thresholds.
 # Each rule combines all processes of a job, so one problem is one alert.
+#
+# Without staleness markers, as with pushed metrics, a series that has ended keeps its last value for 5 minutes. So
+# rules compare values, and those that fire sooner need a recent sample: `and last_over_time(..[119s])`.
+# `streamfw_subscriber_state` stands in for processes of releases without `streamfw_subscriber_in_state`.
 groups:
   - name: streamfw
     rules:
@@ -15,7 +19,9 @@ groups:
 
       - alert: StreamfwBrokerAway
         # While it is away, the rules about its subscribers and publishes are silent.
-        expr: group by (job, broker) (streamfw_subscriber_state{state="away"})
+        expr: |
+          group by (job, broker) ((streamfw_subscriber_in_state{state="away"} or streamfw_subscriber_state{state="away"}) == 1
+            and last_over_time(streamfw_subscriber_state{state="away"}[119s]))
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -24,9 +30,11 @@ groups:
 
       - alert: StreamfwSourceDown
         expr: |
-          min by (job, broker, name, group) (streamfw_source_live) == 0
+          min by (job, broker, name, group) (streamfw_source_live and last_over_time(streamfw_source_live[119s])
+            unless ignoring (state) streamfw_subscriber_in_state{state="paused"} == 1) == 0
           unless on (job, broker, name, group) streamfw_source_gap == 1
-          unless on (job, broker) streamfw_subscriber_state{state="away"}
+          unless on (job, broker)
+            (streamfw_subscriber_in_state{state="away"} or streamfw_subscriber_state{state="away"}) == 1
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -47,7 +55,8 @@ groups:
             and increase(streamfw_messages_acknowledged_total[10m])
               + increase(streamfw_messages_dead_lettered_total[10m])
               + increase(streamfw_messages_dropped_total[10m]) == 0)
-          unless on (job, broker) streamfw_subscriber_state{state="away"}
+          unless on (job, broker)
+            (streamfw_subscriber_in_state{state="away"} or streamfw_subscriber_state{state="away"}) == 1
         for: 10m
         labels: {severity: critical}
         annotations:
@@ -57,7 +66,8 @@ groups:
       - alert: StreamfwPublishesFail
         expr: |
           sum by (job, broker) (increase(streamfw_publish_errors_total[5m])) > 0
-          unless on (job, broker) streamfw_subscriber_state{state="away"}
+          unless on (job, broker)
+            (streamfw_subscriber_in_state{state="away"} or streamfw_subscriber_state{state="away"}) == 1
         for: 6m
         labels: {severity: critical}
         annotations:
@@ -65,7 +75,7 @@ groups:
           description: "The publishers got the errors. Check the broker, and the names and sizes of the messages."
 
       - alert: StreamfwComponentDown
-        expr: min by (job, component) (streamfw_component_live) == 0
+        expr: min by (job, component) (streamfw_component_live and last_over_time(streamfw_component_live[119s])) == 0
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -74,7 +84,9 @@ groups:
 
       # These look back two minutes, because each attempt changes the state for a moment.
       - alert: StreamfwKeyHeld
-        expr: group by (job, broker, name, group) (max_over_time(streamfw_subscriber_state{state="held"}[2m]))
+        expr: |
+          max by (job, broker, name, group) (max_over_time(streamfw_subscriber_in_state{state="held"}[2m])
+            or max_over_time(streamfw_subscriber_state{state="held"}[2m])) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -82,7 +94,9 @@ groups:
           description: "`streamfw status` names the key, the message and its error. More workers do not help."
 
       - alert: StreamfwRetriesLast
-        expr: group by (job, broker, name, group) (max_over_time(streamfw_subscriber_state{state="retrying"}[2m]))
+        expr: |
+          max by (job, broker, name, group) (max_over_time(streamfw_subscriber_in_state{state="retrying"}[2m])
+            or max_over_time(streamfw_subscriber_state{state="retrying"}[2m])) == 1
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -90,7 +104,9 @@ groups:
           description: "`streamfw status` names a message and its error. Mend the cause, or set attempts=."
 
       - alert: StreamfwHandlerOverdue
-        expr: group by (job, broker, name, group) (max_over_time(streamfw_subscriber_state{state="overdue"}[2m]))
+        expr: |
+          max by (job, broker, name, group) (max_over_time(streamfw_subscriber_in_state{state="overdue"}[2m])
+            or max_over_time(streamfw_subscriber_state{state="overdue"}[2m])) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -99,7 +115,9 @@ groups:
 
       - alert: StreamfwBacklogOld
         # Every process reports the same age.
-        expr: max by (job, broker, name, group) (streamfw_source_oldest_seconds) > 300
+        expr: |
+          max by (job, broker, name, group) (streamfw_source_oldest_seconds
+            and last_over_time(streamfw_source_oldest_seconds[119s])) > 300
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -12,6 +12,7 @@ from typing import Final, Literal, Protocol, TypeAlias
 
 import msgspec
 
+from .diagnosis import STATES
 from .snapshot import AppSnapshot, SubscriberSnapshot
 
 __all__ = ["BOUNDS", "KNOWN", "Distribution", "HasMetrics", "Histogram", "Kind", "Metric", "collect"]
@@ -109,6 +110,8 @@ _OF_SOURCES: Final = {
     "waiting": "Messages that wait for this group in all processes.",
     "delayed": "Messages whose time has not come.",
     "oldest_seconds": "Age of the first waiting message.",
+    "lag_bytes": "Bytes of the log that are not confirmed.",
+    "retained_bytes": "Bytes of the log that the server keeps for its replication slot.",
     "gap": "1 while the changes of its replication slot have a gap that nobody has accepted.",
     "buffered": "Messages that came and wait to be fetched.",
     "prefetch": "Messages that may be open at the same time.",
@@ -118,12 +121,14 @@ _OF_SOURCES: Final = {
 _OTHERS: Final[tuple[tuple[Kind, str, str], ...]] = (
     ("gauge", "subscriber_paused", "1: it is paused; 0: it is not."),
     ("gauge", "subscriber_state", "1 for the state that it is in."),
+    ("gauge", "subscriber_in_state", "1: it is in this state; 0: it is not."),
     ("gauge", "source_live", "1: its source is live; 0: it is not."),
     ("counter", "publishes_total", "Messages that the broker accepted."),
     ("counter", "publish_errors_total", "Messages that it did not accept."),
     ("gauge", "requests_waiting", "Requests that wait for their reply."),
     ("counter", "replies_late_total", "Replies that came when nobody waited for them any more."),
     ("gauge", "component_live", "1: it works; 0: it does not."),
+    ("gauge", "component_retained_bytes", "The most bytes of the log that the server keeps for one slot."),
 )
 KNOWN: Final[Mapping[str, tuple[Kind, str]]] = {
     **{f"streamfw_{name}_total": ("counter", text) for _, name, text in _COUNTERS},
@@ -135,7 +140,7 @@ KNOWN: Final[Mapping[str, tuple[Kind, str]]] = {
 
 
 def collect(app: AppSnapshot) -> list[Metric]:
-    """Return the metrics in a snapshot. Subscribers that do not run have none."""
+    """Return the metrics in a snapshot. Subscribers that do not run have only their state."""
     return [*_of_subscribers(app), *_of_brokers(app), *_of_components(app)]
 
 
@@ -147,6 +152,10 @@ def _of_subscribers(app: AppSnapshot) -> Iterator[Metric]:
             yield _known("subscriber_paused", labels, int(one.paused))
         if one.running or one.paused or one.diagnosis.state == "away":
             yield _known("subscriber_state", {**labels, "state": one.diagnosis.state}, 1)
+        # A series that ends keeps its last value for minutes if it is pushed, so these never end. Saved alert rules
+        # test whether a series of the metric above is present, so that one must never be 0.
+        for state in STATES:
+            yield _known("subscriber_in_state", {**labels, "state": state}, int(state == one.diagnosis.state))
         if one.running:
             yield from _of_running(one, labels)
         if one.durations is not None:

@@ -2,17 +2,22 @@
 
 import re
 import subprocess
+import tarfile
 from importlib.resources import files
 from pathlib import Path
 
 import pytest
 import yaml
+from msgspec.structs import replace
 from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from streamfw import subscriber
+from streamfw import App, subscriber
+from streamfw.broker import Health
 from streamfw.change import Change
 from streamfw.cli.alerts import alerts
+from streamfw.observe.diagnosis import Diagnosis
+from streamfw.observe.metrics import KNOWN, collect
 from streamfw.observe.prometheus import collector
 from streamfw.shared.options import Shared
 from streamfw_postgres import Log, SlotWatch, Wal
@@ -39,6 +44,12 @@ OUTAGE = {
 }
 GIB = 1024**3
 
+
+def in_state(state, values, presence):
+    """Both metrics of a state in one process. The other cases have only the older one, like an earlier release."""
+    return {f"subscriber_in_state {state}": [values], f"subscriber_state {state}": [presence]}
+
+
 # An alert, whether it fires, and the values of metrics in each process. No other alert may fire. A state
 # stands behind the name of its metric.
 CASES = [
@@ -46,6 +57,20 @@ CASES = [
     ("SubscriberGone", False, {"subscriber_paused": ["0x55 stale", "_x57 0x13"]}),  # a deployment
     ("BrokerAway", True, {"subscriber_state away": ["1x70"] * 2, **OUTAGE}),
     ("BrokerAway", False, {"subscriber_state away": ["_x69 1"]}),
+    ("BrokerAway", True, {**in_state("away", "0x66 1x3", "_x66 1x3"), **OUTAGE}),
+    # Without staleness markers: short outages, and processes that have ended.
+    ("BrokerAway", False, in_state("away", "0x65 1 0x3", "_x66 1")),
+    ("BrokerAway", False, in_state("away", "0x65 1", "_x66 1")),
+    ("BrokerAway", False, in_state("away", "0x64 1 0x4", "_x65 1x5")),  # a collector repeats the last value
+    ("SourceDown", True, {**in_state("away", "0x65 1 0x3", "_x66 1"), "source_live": ["0x70"]}),
+    ("SourceDown", False, {"source_live": ["1x65 0"]}),
+    ("SourceDown", False, {"source_live": ["1x64 0x5"], **in_state("paused", "0x65 1x4", "_x66 1x4")}),
+    ("ComponentDown", False, {"component_live": ["1x64 0 0"]}),
+    ("BacklogOld", False, {"source_oldest_seconds": ["0x64 400 460"]}),
+    ("HandlerOverdue", False, in_state("overdue", "0x63 1 0x5", "_x64 1x6")),
+    ("HandlerOverdue", True, in_state("overdue", "0x60 1x9", "_x61 1x9")),
+    ("RetriesLast", True, in_state("retrying", "1x70", "1x70")),
+    ("KeyHeld", True, in_state("held", "1x62 0 1x6", "1x62 stale 1x6")),
     ("KeyHeld", True, {"subscriber_state held": ["1x62 stale 1x6", "1x9 stale"]}),  # an attempt in between
     ("KeyHeld", False, {"subscriber_state held": ["1x60 stale"], "subscriber_state busy": ["1x70"]}),
     ("RetriesLast", True, {"subscriber_state retrying": ["1x70"]}),
@@ -125,6 +150,45 @@ def test_each_alert_has_both_cases_and_a_row_in_the_manual():
     page = (Path(__file__).parents[2] / "docs/alerts.md").read_text()
     rows = re.findall(r"^\| `Streamfw(\w+)` \| (\w+) \|", page, re.MULTILINE)
     assert rows == [(name, rule["labels"]["severity"]) for name, rule in RULES.items()]
+
+
+def test_opentelemetry_exports_every_metric_of_the_rules():
+    assert {f"streamfw_{name}" for rule in RULES.values() for name in metrics_of(rule)} <= KNOWN.keys()
+
+
+@pytest.mark.parametrize("rules", ["today", "saved"])
+async def test_todays_and_saved_rules_on_the_whole_output_of_an_app(rules, tmp_path):
+    file = FILE
+    if rules == "saved":
+        file = tmp_path / "saved.yaml"
+        with tarfile.open(Path(__file__).parents[1] / "releases/2c68d70f.tar.xz") as archive:
+            file.write_bytes(archive.extractfile("streamfw/observe/alerts.yaml").read())
+
+    @subscriber("parcels")
+    async def ship(order: int) -> None: ...
+
+    app = App(ship)
+    async with app.running():
+        well = app.snapshot()
+    (one,) = well.subscribers
+    away = replace(one, diagnosis=Diagnosis("away", "no answer", False), health=Health(False, "no answer"))
+    series = {}
+    for minute in range(40):  # it is away from minute 20 to 29
+        for metric in collect(replace(well, subscribers=[away]) if 20 <= minute < 30 else well):
+            selector = ",".join(f'{label}="{value}"' for label, value in metric.labels.items())
+            series.setdefault(f"{metric.name}{{{selector}}}", ["stale"] * 40)[minute] = str(metric.value)
+    firing = 'count by (alertname) (ALERTS{alertstate="firing"})'
+    alarm = [{"labels": '{alertname="StreamfwBrokerAway"}', "value": 1}]
+    test = {
+        "interval": "1m",
+        "input_series": [{"series": name, "values": " ".join(values)} for name, values in series.items()],
+        "promql_expr_test": [
+            {"expr": firing, "eval_time": f"{minute}m", "exp_samples": alarm if 22 <= minute < 30 else []}
+            for minute in range(40)
+        ],
+    }
+    (tmp_path / "tests.yaml").write_text(yaml.safe_dump({"rule_files": [str(file)], "tests": [test]}))
+    assert "SUCCESS" in run("test", "rules", tmp_path / "tests.yaml")
 
 
 async def exported(server):

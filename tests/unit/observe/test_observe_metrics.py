@@ -17,6 +17,7 @@ from streamfw.broker import Settlement
 from streamfw.errors import Rejected
 from streamfw.memory.broker import MemoryBroker
 from streamfw.observe import Distribution, Metric
+from streamfw.observe.diagnosis import STATES
 from streamfw.observe.metrics import BOUNDS, KNOWN, Histogram
 from streamfw.observe.prometheus import collector
 from tests.helpers import eventually, worked_off
@@ -63,6 +64,7 @@ async def test_each_outcome_is_counted() -> None:
         labels = {"subscriber": ship.__qualname__, "name": "orders", "group": "shop", "broker": "default"}
         assert values(app, **labels) == {
             "subscriber_state": 1,
+            "subscriber_in_state": 1,
             "messages_fetched_total": 5,
             "messages_acknowledged_total": 2,
             "messages_retried_total": 1,
@@ -73,7 +75,9 @@ async def test_each_outcome_is_counted() -> None:
             "source_live": 1,
         }
         assert values(app, broker="default")["publishes_total"] == 4
-    assert [m.name for m in app.metrics()] == ["streamfw_publishes_total", "streamfw_publish_errors_total"]
+    *states, accepted, refused = app.metrics()
+    assert (accepted.name, refused.name) == ("streamfw_publishes_total", "streamfw_publish_errors_total")
+    assert [(m.labels["state"], m.value) for m in states] == [(state, state == "stopped") for state in STATES]
 
 
 async def test_gauges_and_timeouts() -> None:
