@@ -7,6 +7,7 @@ import re
 import sqlite3
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Final
 
 from streamfw.broker import Subscription
@@ -58,9 +59,9 @@ def _tried(table: QueueTable, what: str) -> Generator[None, None, None]:
 async def _indexes(session: Session, name: str) -> list[Index]:
     sql = """select name, "unique" and not partial, partial from pragma_index_list(?) order by origin <> 'pk'"""
     indexes = []
-    for index, unique, partial in await session.rows(sql, [name]):
+    for index, unique, is_partial in await session.rows(sql, [name]):
         parts = await session.rows("select name from pragma_index_info(?) order by seqno", [index])
-        indexes.append(Index(index, bool(unique), bool(partial), [part[0] for part in parts]))
+        indexes.append(Index(index, bool(unique), bool(is_partial), [part[0] for part in parts]))
     return indexes
 
 
@@ -112,12 +113,13 @@ async def subscribers_layout(session: Session, subscription: Subscription, decod
         if (own := getattr(table, option)) is not None:
             with _tried(table, f"{option}="):
                 await session.rows(f"explain {filled(own, lambda _: 'null')}")
-    partial = [index.name for index in layout.facts.indexes if index.partial]
+    partials = [index.name for index in layout.facts.indexes if index.partial]
     narrowed = any(
-        re.match(r"SEARCH .*=", step) or any(f"INDEX {name} " in f"{step} " for name in partial) for step in plan
+        re.match(r"SEARCH .*=", step) or any(f"INDEX {name} " in f"{step} " for name in partials) for step in plan
     )
     if "USE TEMP B-TREE FOR ORDER BY" in plan or ((table.marks_done or table.queue) and not narrowed):
         rules.warn_of_index(table, log, _index(layout, by_key=False, ordered=ordered))
+    layout.read_again = partial(subscribers_layout, subscription=subscription, decoder=decoder)
     return layout
 
 

@@ -133,6 +133,10 @@ class Dialect(ABC):
         """Return the reason if an error of a session means that a table refuses a row. The transaction goes on."""
         return None
 
+    def lacks_name(self, error: Exception) -> bool:
+        """Return whether an error of a session is about a missing column or index. The transaction goes on."""
+        return False
+
     async def take_turn(self, session: Session, name: str) -> None:
         """Wait for the other transactions that have called this with `name`. Only for short ones."""
         if self.lock:

@@ -100,7 +100,7 @@ class OwnColumn(Column, ABC):
         if kind == "timestamp" and (not wanted or wanted & {datetime, timedelta}) and (time := _utc(value)) is not None:
             return time - EPOCH if timedelta in wanted else time.replace(tzinfo=UTC)
         if isinstance(value, str) and kind == "json":
-            with suppress(ValueError, ArithmeticError, RecursionError):
+            with suppress(ValueError, msgspec.DecodeError, ArithmeticError, RecursionError):
                 return json_value(value, wanted) if str in wanted else msgspec.json.decode(value, type=msgspec.Raw)
         elif isinstance(value, str) and kind == "bytes" and bytes in wanted:
             return value.encode("utf-8", "surrogateescape")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 
 from streamfw.bodies.row_types import ANY, Wanted
 from streamfw.message import Outgoing
@@ -24,11 +24,12 @@ class OwnLayout(Layout):
     """See `Layout`. `body`: the columns that make up a message, with the classes that its handler wants.
 
     `dead` selects the rows that are marked as dead, and takes `values`. `unleased`: the values by role
-    of a row without a lease.
+    of a row without a lease. `read_again`: reads and checks a subscriber's layout after a migration.
     """
 
     columns: Mapping[str, OwnColumn]
     roles: Mapping[str, OwnColumn]
+    read_again: Callable[[Session], Awaitable[OwnLayout]]
 
     def __init__(
         self, dialect: Dialect, table: QueueTable, sql: str, columns: Mapping[str, OwnColumn], facts: TableFacts

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Collection, Hashable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping, Sequence
 from datetime import timedelta
-from functools import cached_property
+from functools import cached_property, partial
+from typing import TypeVar
 
 import msgspec
 
@@ -18,7 +19,16 @@ from streamfw.outcome import ACK, DeadLetter
 from streamfw.tables.letters import ROW, ROW_OF
 from streamfw.tables.placeholders import filled
 from streamfw.tables.retries import REFUSED
-from streamfw.tables.rows import PENDING, Obstacle, Obstructed, StillPending, TableRow, attempts_after, recoveries
+from streamfw.tables.rows import (
+    PENDING,
+    Obstacle,
+    Obstructed,
+    Spared,
+    StillPending,
+    TableRow,
+    attempts_after,
+    recoveries,
+)
 
 from .database import SECOND, Record, Session, slots
 from .layout import Layout
@@ -28,10 +38,15 @@ from .rows import SqlRow, SqlRows, as_bytes
 
 __all__ = ["OwnRows", "due_rows", "messages_of", "row_from_json", "selected"]
 
+T = TypeVar("T")
 _ROLES = ("message_id", "key", "attempts", "created", "headers", "priority", "leased_until")
 _BEYOND_PLANE = re.compile("[\U00010000-\U0010ffff]")  # which utf8mb3 lacks
 _MANY = 1000  # waiting rows whose keys a claim does not list
 _LOOK_AGAIN = 5.0  # seconds between two looks for rows without an id
+
+
+class _NotQueried(BrokerRefused):
+    """The service's query lacks a column that it had."""
 
 
 def selected(layout: Layout) -> str:
@@ -102,7 +117,7 @@ def _take_body(layout: OwnLayout, row: TableRow, values: Mapping[str, object]) -
     except OverflowError:
         row.body, row.fault = b"", "its row has a duration that is out of range"
     except KeyError as error:
-        raise BrokerRefused(f"table {layout.table.table!r}: query= returns no column {error}") from None
+        raise _NotQueried(f"table {layout.table.table!r}: query= returns no column {error}") from None
 
 
 def _text(value: object) -> str:
@@ -133,6 +148,34 @@ class OwnRows(SqlRows):
     @cached_property
     def _selected(self) -> str:  # type: ignore[override]
         return selected(self.layout)
+
+    async def _following(self, session: Session | None, action: Callable[[], Awaitable[T]]) -> T:
+        """Run `action`, and repeat it with a new layout if a migration has removed something that it names. Raises
+        `BrokerRefused` if the subscriber needs that. Without a `session`, the action has transactions of its own."""
+        old = self.layout
+        try:
+            return await action()
+        except Exception as error:
+            if not isinstance(error, _NotQueried) and not self._dialect.lacks_name(error):
+                raise
+            new = await (self._database.read(old.read_again) if session is None else old.read_again(session))
+            if (new.facts, new.body) == (old.facts, old.body):
+                raise
+        self.layout, self._selected = new, selected(new)
+        return await action()
+
+    async def select(
+        self, session: Session, want: int, inline: int, claim: Claim, spared: Spared, ours: Collection[RowId] = ()
+    ) -> list[TableRow]:
+        """See `SqlRows.select`."""
+        return await self._following(session, partial(super().select, session, want, inline, claim, spared, ours))
+
+    async def lock(self, session: Session, rows: Sequence[TableRow]) -> set[RowId]:
+        """See `SqlRows.lock`."""
+        return await self._following(session, partial(super().lock, session, rows))
+
+    async def _renew(self, rows: Sequence[TableRow], untils: Sequence[int]) -> Collection[RowId]:
+        return await self._following(None, partial(super()._renew, rows, untils))
 
     async def advance(self, session: Session) -> bool:
         """See `SqlRows.advance`. Raises `Obstructed` for a row without an id, which no claim sees."""
@@ -251,7 +294,7 @@ class OwnRows(SqlRows):
         """Without a fence, only the filter tells whether the service's statement has ended a row."""
         table = self.layout.table
         if (table.on_done or table.on_dead) and (unfenced := [one for one in endings if not one.row.fences]):
-            pending = await self._pending(session, unfenced, self._dialect.lock)
+            pending = await self._following(session, partial(self._pending, session, unfenced, self._dialect.lock))
             endings = [one for one in endings if one.row.fences or one.row.id in pending]
         return await self.write_in(session, endings)
 
@@ -262,6 +305,9 @@ class OwnRows(SqlRows):
 
     async def finish_in(self, session: Session, rows: Sequence[TableRow]) -> int:
         """See `SqlRows.finish_in`."""
+        return await self._following(session, partial(self._finish_in, session, rows))
+
+    async def _finish_in(self, session: Session, rows: Sequence[TableRow]) -> int:
         table = self.layout.table
         if table.on_done is not None:
             return len(await self.write_in(session, [Ending(row, DONE, 0.0, ACK) for row in rows]))
@@ -400,5 +446,8 @@ class _Bytes(msgspec.Struct):
 
 def row_from_json(raw: bytes) -> dict[str, Hashable]:
     """Return the row in the header of a dead letter. Raises `ValueError`."""
-    row = msgspec.json.decode(raw, type=dict[str, int | float | str | _Bytes | None])
+    try:
+        row = msgspec.json.decode(raw, type=dict[str, int | float | str | _Bytes | None])
+    except msgspec.DecodeError as error:
+        raise ValueError(str(error)) from error
     return {name: value.base64 if isinstance(value, _Bytes) else value for name, value in row.items()}

@@ -42,17 +42,23 @@ class ClaimSql:
     """`columns`: name and base type of each column that makes up the body, from the table or from its query."""
 
     def __init__(self, sql: TableSql, columns: Mapping[str, str], retries_hold_key: bool = True) -> None:
-        self._sql, self._columns, table = sql, columns, sql.table
+        self._sql, table = sql, sql.table
         self._not_spared = sql.is_not_among(_parameters(7))
         self._no_retry: str | None = None
         if not retries_hold_key and table.due and table.attempts:
             self._no_retry = f"({sql.is_later('due')} and {sql['attempts']} > 0) is not true"
         self._lock = _LOCK.format(sql.alias)
+        self.next_due = table.due and self._next_due()
+        self.use(columns)
+
+    def use(self, columns: Mapping[str, str]) -> None:
+        """Set the columns of the body. `built` is for callers' statements with them, by kind of claim."""
+        sql, self.columns = self._sql, columns
+        self.built: dict[bool | None, tuple[str, ...]] = {}
         given = f"{sql.name}, {sql.given(_parameters(1))}"
         body = f"from {given}, {self.body()} where {sql.is_given()}"
         self.sizes = f"select {sql.id}, octet_length(streamfw_body) {body}"
         self.bodies = f"select {sql.id}, streamfw_body {body}"
-        self.next_due = table.due and self._next_due()
 
     def _next_due(self) -> str:
         sql = self._sql
@@ -69,11 +75,11 @@ class ClaimSql:
         source = "streamfw_q" if table.query else sql.alias
         if table.payload is not None:
             column = f"{source}.{quoted(table.payload)}"
-            body = f"coalesce({column if self._columns[table.payload] == 'bytea' else _BYTES.format(column)}, '')"
+            body = f"coalesce({column if self.columns[table.payload] == 'bytea' else _BYTES.format(column)}, '')"
         else:
             fields = ", ".join(
                 f"{_AS_JSON.get(base, '{}').format(f'{source}.{quoted(name)}')} as {quoted(name)}"
-                for name, base in self._columns.items()
+                for name, base in self.columns.items()
             )
             body = f"(select {_BYTES.format('row_to_json(streamfw_r.*)')} from (select {fields}) streamfw_r)"
         if table.query is None:

@@ -25,12 +25,15 @@ __all__ = ["HandlerLock", "SessionLock"]
 class _Lock:
     _role: DedicatedConnection
 
-    def __init__(self, rows: OwnRows, sql: str) -> None:
-        self._rows, self._sql = rows, sql
+    def __init__(self, rows: OwnRows) -> None:
+        self._rows = rows
 
     async def _locked(self, want: int, inline: int, claim: Claim, spared: Spared) -> list[TableRow]:
         async def take(_: bool | None, values: tuple[object, ...]) -> list[asyncpg.Record]:
-            return await self._role.fetch(self._sql, *values)
+            claims = self._rows.claims
+            if None not in claims.built:
+                claims.built[None] = (claims.locked(),)
+            return await self._role.fetch(claims.built[None][0], *values)
 
         return self._rows.delivered(await self._rows.records(take, want, inline, claim, spared), claim)
 
@@ -48,8 +51,8 @@ class _Lock:
 class SessionLock(_Lock):
     """On a session that the process lends. `idle`: seconds after which the server ends a silent one."""
 
-    def __init__(self, rows: OwnRows, sql: str, pool: SessionPool, idle: float, broke: Callable[[], None]) -> None:
-        super().__init__(rows, sql)
+    def __init__(self, rows: OwnRows, pool: SessionPool, idle: float, broke: Callable[[], None]) -> None:
+        super().__init__(rows)
         self._pool, self._idle, self._broke = pool, idle, broke
         self._session: Session | None = None
 
@@ -83,8 +86,8 @@ class SessionLock(_Lock):
 class HandlerLock(_Lock):
     """On a connection of the handlers' pool. The handler runs in this transaction, without a time limit from us."""
 
-    def __init__(self, rows: OwnRows, sql: str, pool: HandlerPool, timeout: float, broke: Callable[[], None]) -> None:
-        super().__init__(rows, sql)
+    def __init__(self, rows: OwnRows, pool: HandlerPool, timeout: float, broke: Callable[[], None]) -> None:
+        super().__init__(rows)
         self._timeout = timeout
 
         def lost(claim: LockedClaim) -> None:

@@ -81,10 +81,25 @@ class OwnTables:
             reading,
             SharedConnection(f"renewing in {name}", self.renewing),
         )
-        columns = await self._columns(reading, sql, self._decoders.get((subscription.name, subscription.group)))
+        decoder = self._decoders.get((subscription.name, subscription.group))
+        columns = await self._columns(reading, sql, decoder)
+
+        async def read_columns() -> Mapping[str, str]:
+            changed = await self.shape(table)
+            check_subscriber(table, changed, subscription)
+            return await self._columns(reading, TableSql(table, changed), decoder)
+
         lease, schema = term_of(table.lease or host.settings.lease), host.settings.schema
         own = OwnRows(
-            sql, columns, subscription, roles, schema, host.statements.ensure_queue, lease, host.settings.poll
+            sql,
+            columns,
+            read_columns,
+            subscription,
+            roles,
+            schema,
+            host.statements.ensure_queue,
+            lease,
+            host.settings.poll,
         )
         await _try_statements(reading, own, subscription)
         return own

@@ -14,7 +14,7 @@ import asyncpg
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.rows import Claim, RowId
 from streamfw.brokerkit.leases.table import BACK, DEAD, DONE, Ending, Failure, letter_headers
-from streamfw.errors import BrokerError, BrokerRefused
+from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.outcome import ACK
 from streamfw.tables.letters import ROW, ROW_OF
 from streamfw.tables.rows import (
@@ -40,6 +40,7 @@ from .sql import HELD, TableSql
 __all__ = ["OwnRow", "OwnRows"]
 
 _CHANGED: Final = "the table or its SQL has changed: start the app again, which checks them"
+_NO_COLUMN: Final = "42703"
 _AGAIN: Final = 10  # one ordered claim of so many begins at the first key
 Take = Callable[[bool | None, tuple[object, ...]], Awaitable[list[asyncpg.Record]]]
 """Claims with the parameters of `claims`: by key (True), rows without a key (False), or without order (None)."""
@@ -55,7 +56,8 @@ class OwnRow(TableRow, gc=False, kw_only=True):
 
 
 class OwnRows(FencedRows):
-    """See `Rows`. It claims by lease. `role` settles, `reading` claims, and `renewing` does nothing else."""
+    """See `Rows`. It claims by lease. `role` settles, `reading` claims, and `renewing` does nothing else.
+    `read_columns` returns the columns of the body as they are now."""
 
     log = logging.getLogger("streamfw.postgres")
 
@@ -63,6 +65,7 @@ class OwnRows(FencedRows):
         self,
         sql: TableSql,
         columns: Mapping[str, str],
+        read_columns: Callable[[], Awaitable[Mapping[str, str]]],
         subscription: Subscription,
         roles: tuple[DedicatedConnection, DedicatedConnection, DedicatedConnection],
         schema: str,
@@ -85,7 +88,7 @@ class OwnRows(FencedRows):
         self._turn = 0
         self.sends_held = False
         """Whether the fence `HELD` is needed and true on this connection."""
-        self._leasing: dict[bool | None, str] = {}
+        self._read_columns = read_columns
 
     def on(self, role: DedicatedConnection) -> Self:
         """Return the same statements on the connection that has the locks of the rows."""
@@ -105,9 +108,17 @@ class OwnRows(FencedRows):
         return rows
 
     async def _lease_some(self, by_key: bool | None, values: tuple[object, ...]) -> list[asyncpg.Record]:
-        if by_key not in self._leasing:
-            self._leasing[by_key] = self.claims.leased_by_key() if by_key else self.claims.leased(by_key is not None)
-        return await self._reading.fetch(self._leasing[by_key], *values)
+        claims = self.claims
+        if by_key not in claims.built:
+            claims.built[by_key] = (claims.leased_by_key() if by_key else claims.leased(by_key is not None),)
+        return await self._reading.fetch(claims.built[by_key][0], *values)
+
+    async def _follow(self, error: BrokerRefused, columns: Mapping[str, str]) -> None:
+        """Raise `BrokerUnavailable` if a statement with these `columns` has failed only because a migration has removed
+        one that the handler can do without. The next statement has the new ones."""
+        if getattr(error.__cause__, "sqlstate", None) == _NO_COLUMN and (new := await self._read_columns()) != columns:
+            self.claims.use(new)
+            raise BrokerUnavailable(f"Postgres: the columns of {self.sql.table.table!r} have changed") from error
 
     async def records(self, take: Take, want: int, inline: int, claim: Claim, spared: Spared) -> list[asyncpg.Record]:
         """Claim by `take`. An ordered claim continues behind the last key, so that each key has its turn."""
@@ -115,10 +126,12 @@ class OwnRows(FencedRows):
 
         async def some(by_key: bool | None, most: int, after: str | None = None) -> list[asyncpg.Record]:
             values = inline, claim.token, self._lease, after, keys, *ids
+            columns = self.claims.columns
             try:
                 return await take(by_key, (most, *values))
             except BrokerRefused as error:
                 if not is_of_a_row(error):
+                    await self._follow(error, columns)
                     raise BrokerRefused(str(error).replace(MIGRATE, _CHANGED)) from error.__cause__
                 obstructed = Obstructed(str(error))
                 obstructed.rows = await self._obstacles.before(by_key, most, values)
@@ -166,10 +179,19 @@ class OwnRows(FencedRows):
         return cast("float | None", seconds)
 
     async def sizes(self, rows: Sequence[TableRow]) -> Mapping[RowId, int]:
-        return self._by_id(await self._reading.fetch(self.claims.sizes, *self.sql.arrays([row.id for row in rows])))
+        return await self._of_bodies(self.claims.sizes, rows)
 
     async def bodies(self, rows: Sequence[TableRow]) -> Mapping[RowId, bytes]:
-        return self._by_id(await self._reading.fetch(self.claims.bodies, *self.sql.arrays([row.id for row in rows])))
+        return await self._of_bodies(self.claims.bodies, rows)
+
+    async def _of_bodies(self, sql: str, rows: Sequence[TableRow]) -> dict[RowId, Any]:
+        columns = self.claims.columns
+        try:
+            records = await self._reading.fetch(sql, *self.sql.arrays([row.id for row in rows]))
+        except BrokerRefused as error:
+            await self._follow(error, columns)
+            raise
+        return self._by_id(records)
 
     def _by_id(self, records: Sequence[asyncpg.Record]) -> dict[RowId, Any]:
         return dict(zip(self.sql.row_ids([record[0] for record in records]), [r[-1] for r in records], strict=True))

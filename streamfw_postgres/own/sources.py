@@ -56,13 +56,9 @@ class OwnLeaseSource(RowSource):
 class _AdvisoryRows(LockedTable[TableRow]):
     """See `Rows`. `full` is called if there is no room for more locks."""
 
-    def __init__(self, own: OwnRows, locks: AdvisoryLocks, ordered: bool, full: Callable[[], None]) -> None:
-        self._shared, self._own, self._full, claims = own, own.on(locks.role), full, own.claims
+    def __init__(self, own: OwnRows, locks: AdvisoryLocks, full: Callable[[], None]) -> None:
+        self._shared, self._own, self._full = own, own.on(locks.role), full
         super().__init__(self._own, locks, acks_lost=True)
-        self._sql: dict[bool | None, tuple[str, str]] = {None: (claims.locks_of_rows(), claims.rows_of_locks())}
-        if ordered:
-            self._sql[False] = claims.locks_of_rows(keyless=True), claims.rows_of_locks()
-            self._sql[True] = claims.locks_of_keys(), claims.rows_of_keys()
 
     async def claim(self, want: int, inline: int, claim: Claim, spared: Spared) -> list[TableRow]:
         async with self._locks.claiming() as room:
@@ -73,7 +69,13 @@ class _AdvisoryRows(LockedTable[TableRow]):
         return self._own.delivered(records, claim)
 
     async def _take(self, by_key: bool | None, values: tuple[object, ...]) -> list[asyncpg.Record]:
-        lock, read = self._sql[by_key]
+        claims = self._own.claims
+        if by_key not in claims.built:
+            if by_key:
+                claims.built[by_key] = claims.locks_of_keys(), claims.rows_of_keys()
+            else:
+                claims.built[by_key] = claims.locks_of_rows(keyless=by_key is not None), claims.rows_of_locks()
+        lock, read = claims.built[by_key]
         if not (found := [record[1] for record in await self._locks.lock(lock, *values)]):
             return []
         sql = self._own.sql
@@ -99,9 +101,7 @@ class OwnAdvisorySource(OwnLeaseSource):
         self, host: Host, subscription: Subscription, own: OwnRows, lease: float, locks: AdvisoryLocks
     ) -> None:
         self._locks = locks
-        super().__init__(
-            host, subscription, own, lease, _AdvisoryRows(own, locks, bool(subscription.ordered_by), self._crowded)
-        )
+        super().__init__(host, subscription, own, lease, _AdvisoryRows(own, locks, self._crowded))
 
     async def begin(self) -> None:
         """See `TableSource.begin`."""
@@ -133,12 +133,12 @@ class OwnLockSource(LockedSource):
         pool: SessionPool,
         most: int,
     ) -> None:
-        settings, sql = host.settings, own.claims.locked()
+        settings = host.settings
 
         def begin(broke: Callable[[], None]) -> Locking:
             if subscription.transactional:
-                return HandlerLock(own, sql, host.pool, settings.command_timeout, broke)
-            return SessionLock(own, sql, pool, idle, broke)
+                return HandlerLock(own, host.pool, settings.command_timeout, broke)
+            return SessionLock(own, pool, idle, broke)
 
         super().__init__(host, subscription, own.sql.table, own, lease, settings.poll, settings.max_body, begin, most)
         self.host, self.ends = host, own.ends

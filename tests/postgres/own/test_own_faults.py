@@ -33,7 +33,7 @@ async def test_advisory_locks_are_released_and_a_claim_writes_nothing(database, 
 
 
 async def test_a_dropped_column_does_not_ask_for_a_migration(database, db):
-    async with opened(database, jobs("lease")) as source:
+    async with opened(database, jobs("lease", where="n > 0", payload="why", error=None)) as source:
         await db.execute("alter table job drop n")
-        with pytest.raises(BrokerRefused, match=r"n does not exist.*; the table or its SQL has changed"):
+        with pytest.raises(BrokerRefused, match=r"n. does not exist.*; the table or its SQL has changed"):
             await fetch(source)
