@@ -15,10 +15,12 @@ from streamfw.sql.database import Dialect, Record, Work
 from streamfw.sql.queues import text_mistake
 from streamfw.sql.rows import as_bytes
 
+from .variables import FEWEST, within_limit
+
 __all__ = ["SqliteDialect", "is_file", "perform"]
 
 T = TypeVar("T")
-_MOST_VARIABLES: Final = 500  # of one list; some builds allow 999 in a statement
+_MOST_VARIABLES: Final = 500  # of a list that is not sent as JSON
 _PAGE: Final = 4096
 _ROOM: Final = b" " * 16  # as long as the token and the time of a lease
 
@@ -68,6 +70,10 @@ class SqliteDialect(Dialect):
         refuses = isinstance(error, sqlite3.IntegrityError | OverflowError | UnicodeEncodeError)
         return str(error) if refuses else None
 
+    def lacks_name(self, error: Exception) -> bool:
+        """See `Dialect.lacks_name`."""
+        return isinstance(error, sqlite3.OperationalError) and str(error).startswith("no such column")
+
 
 class _Session:
     """See `Session`. No method suspends. The connection may be the caller's, with its own kind of rows."""
@@ -77,6 +83,8 @@ class _Session:
         self._cursor.row_factory = None
 
     async def rows(self, sql: str, values: Sequence[object] = ()) -> Sequence[Record]:
+        if len(values) > FEWEST:
+            sql, values = within_limit(self._connection, sql, values)
         try:
             return self._cursor.execute(sql, values).fetchall()
         except sqlite3.OperationalError as error:
@@ -95,6 +103,8 @@ class _Session:
         return [dict(zip(names, row, strict=True)) for row in rows]
 
     async def run(self, sql: str, values: Sequence[object] = ()) -> int:
+        if len(values) > FEWEST:
+            sql, values = within_limit(self._connection, sql, values)
         try:
             self._cursor.execute(sql, values).fetchall()
         except sqlite3.IntegrityError as error:
