@@ -46,6 +46,8 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
     - `pool_size` (10): connections for transactional handlers.
     - `max_body` (4194304): largest body, in bytes. The server's ``max_allowed_packet`` has to be over twice as large.
     - `auto_migrate` (true): create the tables when connecting.
+    - `xa` (true): run handlers in XA transactions, in which the server refuses a commit and DDL. Some tools cannot
+      read them in MySQL's binary log.
     - `command_timeout` (15.0): seconds until a connection without an answer counts as dead.
     - `connect_timeout` (10.0): seconds to connect.
     - `unix_socket` (none): the path of a socket to use instead of the host.
@@ -88,6 +90,7 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         pool_size: int | None = None,
         max_body: int | None = None,
         auto_migrate: bool | None = None,
+        xa: bool | None = None,
         command_timeout: float | None = None,
         connect_timeout: float | None = None,
         unix_socket: str | None = None,

@@ -35,7 +35,7 @@ T = TypeVar("T")
 # Whether the session's variables would disturb the statements for the standard tables.
 _UNUSUAL: Final = """find_in_set('ORACLE', @@sql_mode) or find_in_set('EMPTY_STRING_IS_NULL', @@sql_mode)
   or @@sql_safe_updates or @@sql_select_limit < 1e9 or coalesce(@@character_set_results, 'utf8mb4') <> 'utf8mb4'"""
-_FACTS: Final = f"select {IDENTITY}, {NOW}, @@autocommit, @@max_allowed_packet, {_UNUSUAL} limit 1"
+_FACTS: Final = f"select {IDENTITY}, {NOW}, @@version, @@autocommit, @@max_allowed_packet, {_UNUSUAL} limit 1"
 _NO_TABLE: Final = 1146
 
 
@@ -74,8 +74,9 @@ class CallerTransaction(CallerUnit):
         for caller in self._callers:
             driver = await caller.driver()
             session = MySqlSession(partial(send_on, driver))
-            ((identity, now, autocommit, packet, unusual),) = await session.rows(_FACTS)
+            ((identity, now, version, autocommit, packet, unusual),) = await session.rows(_FACTS)
             session.note_time(now)
+            session.note_lent(version.decode() if isinstance(version, bytes) else version)
             if identity in self._accepted or await self._is_ours(session, identity):
                 if autocommit and needs_transaction():
                     await session.flush("do 0")  # an error may have ended the transaction, and brings no status

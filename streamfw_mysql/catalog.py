@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import dropwhile
 from typing import Final, cast
 
@@ -27,9 +28,8 @@ __all__ = ["publishers_layout", "subscribers_layout"]
 # Values of these types cannot be sent back exactly, or have no index as a whole.
 _NO_IDS: Final = re.compile(r"float|double|bit|set|json|.*(text|blob)")
 _OF_TABLE: Final = "where table_schema = ? and table_name = ?"
-# MariaDB's type JSON is text with this constraint.
-_JSON: Final = """select constraint_name from information_schema.check_constraints
-where constraint_schema = ? and table_name = ? and check_clause = concat('json_valid(`', constraint_name, '`)')"""
+_CHECKS: Final = """select constraint_name, check_clause from information_schema.check_constraints
+where constraint_schema = ? and table_name = ?"""
 _REFERENCES: Final = """select table_name, delete_rule in ('RESTRICT', 'NO ACTION')
 from information_schema.referential_constraints where unique_constraint_schema = ? and referenced_table_name = ?"""
 
@@ -47,11 +47,18 @@ def _tried(table: QueueTable, what: str) -> Generator[None, None, None]:
         _refuse(table, [f"{what} is refused: {str(error).removeprefix('MySQL: a statement: ')}"])
 
 
+def _means_json(column: str, clause: str) -> bool:
+    """MariaDB's type JSON is text with a constraint. Its quotes depend on `sql_mode` and `sql_quote_show_create`."""
+    spellings = [column, *[quote + column.replace(quote, 2 * quote) + quote for quote in '`"']]
+    return clause in [f"json_valid({name})" for name in spellings]
+
+
 async def publishers_layout(session: Session, table: QueueTable, whole: bool = False) -> OwnLayout:
     """See `ReadLayout`. `whole`: also read the indexes and the foreign keys."""
     ((current, version),) = await session.rows("select database(), version()")
     dialect, place = dialect_of(version), await _place(session, table, current)
-    json = {row[0] for row in await session.rows(_JSON, place)} if isinstance(dialect, MariaDbDialect) else set()
+    checks = await session.rows(_CHECKS, place) if isinstance(dialect, MariaDbDialect) else ()
+    json = {name for name, clause in checks if _means_json(name, clause)}
     sql = f"select {FACTS} from information_schema.columns {_OF_TABLE} order by ordinal_position"
     found = [[one.decode() if isinstance(one, bytes) else one for one in row] for row in await session.rows(sql, place)]
     columns = {row[0]: TypedColumn(dialect, row, row[0] in json) for row in found}
@@ -79,7 +86,8 @@ async def subscribers_layout(
     _refuse(table, [*_of_columns(layout, database.login.in_utc), *mistakes])
     inside = {*table.ids, *next((one.columns for one in facts.indexes if one.name == "PRIMARY"), ())}
     outside = [column for name, column in layout.columns.items() if name not in inside]
-    outside.sort(key=lambda one: one.facts.kind not in ("integer", "timestamp"))
+    named = table.roles.values()  # a migration may drop any other column
+    outside.sort(key=lambda one: (one.facts.name not in named, one.facts.kind not in ("integer", "timestamp")))
     layout.use_indexes(cast(Index, facts.unique_index(table.ids)).name, None, outside[0].sql if outside else None)
     for what, sql in _statements(layout):
         with _tried(table, what):
@@ -93,6 +101,7 @@ async def subscribers_layout(
         if column.is_flag and column.nullable:
             text = "table %r: no index serves claims while the flag %r may be null: make it `not null default 0`"
             log.warning(text, table.table, column.name)
+    layout.read_again = partial(subscribers_layout, database, subscription=subscription, decoder=decoder)
     return layout
 
 

@@ -67,7 +67,7 @@ class MySqlDatabase(Database):
         self.handlers = Pool(self.login, settings.pool_size, _HANDLERS_IDLE, "autocommit = 0")
         self.size, self.silence = settings.pool_size, SilenceCheck(self.timeout)
         self.lenders: set[object] = set()  # ORMs that are known to use this database
-        self.has_xa, self.setup = True, "set autocommit = 0"  # the first statement of a handler's transaction
+        self.has_xa, self.setup = settings.xa, "set autocommit = 0"  # the first statement of a handler's transaction
         self._untold: BrokerError | None = None
 
     async def check_cluster(self) -> None:
@@ -77,6 +77,8 @@ class MySqlDatabase(Database):
         clusters = [_CLUSTERS.get((name, value)) for name, value in variables]
         for cluster in filter(None, [*clusters, *re.findall("Vitess|PlanetScale", self.login.version)[:1]]):
             self.log.warning(_UNSUPPORTED, cluster)
+        if not self.has_xa:
+            return
         link, name = await self.shared.take(), f"'streamfw {random.getrandbits(64)}'"
         try:
             with suppress(BrokerRefused):  # it needs the right session_variables_admin

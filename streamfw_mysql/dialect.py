@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from streamfw.sql.database import Dialect
 
-from .errors import refuses_row
+from .errors import number, refuses_row
 
 __all__ = ["MariaDbDialect", "MySqlDialect", "dialect_of", "filled", "literal"]
 
@@ -75,6 +75,10 @@ class MySqlDialect(Dialect):
     def refusal(self, error: Exception) -> str | None:
         """See `Dialect.refusal`. Only the statement is rolled back."""
         return str(error) if refuses_row(error) else None
+
+    def lacks_name(self, error: Exception) -> bool:
+        """See `Dialect.lacks_name`."""
+        return number(error) in (1054, 1176)
 
 
 class MariaDbDialect(MySqlDialect):

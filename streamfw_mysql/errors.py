@@ -14,6 +14,7 @@ from asyncmy.errors import MySQLError
 from streamfw.brokerkit.leases.table import Failure
 from streamfw.brokerkit.secrets import certificate_alert
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, TooLarge, UnknownRefusal
+from streamfw.store.conflicts import MYSQL_CONFLICTS, mysql_number
 from streamfw.util.printable import one_line
 
 __all__ = [
@@ -56,7 +57,7 @@ _ENDED: Final = (1053, 1152, 1153, 1154, 1156, 1158, 1159, 1160, 1161, 1184, 192
 _TRANSIENT: Final = (
     *(1021, 1030, 1037, 1038, 1041, 1114, 1135, 1180, 1206, 1637),  # no disk space or memory
     *(1040, 1043, 1129, 1203, 1226),  # no connection is left
-    *(1020, 1317, 1412, 1615, 1969, 3024, 3100, 3101, DEADLOCK, *_LOCKED),  # rolled back or interrupted
+    *(1317, 1615, 1969, 3024, 3100, *MYSQL_CONFLICTS, *_LOCKED),  # rolled back or interrupted
     *(1047, 3032, *READ_ONLY),  # not ready, during a failover
     *(9001, 9002, 9501),  # ProxySQL or RDS Proxy has no connection to the server
 )
@@ -78,9 +79,7 @@ class Lost(BrokerUnavailable):
 
 def number(error: BaseException | None) -> int:
     """Return the number of an error of any MySQL driver, also behind ours. 0 if it has none."""
-    error = error.__cause__ if isinstance(error, BrokerError) else error
-    found = error.args[0] if error is not None and error.args and not isinstance(error, OSError) else 0
-    return found if isinstance(found, int) else 0
+    return mysql_number(error.__cause__ if isinstance(error, BrokerError) else error)
 
 
 def _state(error: BaseException) -> str:

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import asyncmy
 from asyncmy.constants import CLIENT
+from asyncmy.version import __VERSION__
 
 from streamfw.brokerkit.secrets import SecretUnavailable, current_tls
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
@@ -17,11 +18,14 @@ from streamfw.store.sql import in_thread
 
 from .errors import DRIVER_ERRORS, Lost, refuses_login, translated
 from .link import Decoding, Link
-from .session import USUAL
+from .older_asyncmy import connection_type
+from .private import ASYNCMY
+from .session import USUAL, checks_snapshots
 from .settings import Settings
 
 __all__ = ["Login"]
 
+_DRIVER: Final = connection_type(__VERSION__)
 _OLDEST: Final = {"MySQL": (8, 0, 21), "MariaDB": (10, 6, 0)}  # skip locked
 # The server's init_connect runs after the handshake, and may have replaced its character set. Read committed takes no
 # gap locks, so a claim never blocks an insert. MariaDB would turn a long list of ids into a join, which may scan.
@@ -67,6 +71,8 @@ class Login:
             version, link.packet, zone = (await link.run(_SESSION + variables, doing, s.connect_timeout))[-2].rows[0]
             self.in_utc = zone in ("UTC", "Etc/UTC", "+00:00")
             self._check(version)
+            if checks_snapshots(version):  # in read committed, it applies to statements that both read and lock
+                await link.run("set innodb_snapshot_isolation = off", doing, s.connect_timeout)
         except BaseException:
             link.abort()
             raise
@@ -107,7 +113,8 @@ class Login:
     async def _driver(self, password: str) -> asyncmy.Connection:
         s = self._settings
         ((host, port),) = s.hosts
-        driver: Any = asyncmy.Connection(  # type: ignore[no-untyped-call]
+        ASYNCMY.require()
+        driver: Any = _DRIVER(
             host=host.strip("[]"),
             port=port,
             unix_socket=s.unix_socket,

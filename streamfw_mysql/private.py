@@ -14,7 +14,7 @@ from asyncmy.version import __VERSION__
 
 from streamfw.brokerkit.private import PrivateParts
 
-from .older_asyncmy import connection_type
+from .older_asyncmy import connection_type, has_ended
 
 __all__ = ["ASYNCMY", "PYMYSQL", "descriptor_of", "has_broken_stream"]
 
@@ -50,7 +50,9 @@ def _new_protocol() -> object:
 
 def has_broken_stream(driver: Any) -> bool:
     """Return whether an ORM's connection is one of asyncmy that has noticed its end."""
-    return _IS_RECENT and isinstance(driver, asyncmy.Connection) and bool(cast(Any, driver)._stream_broken)
+    if not isinstance(driver, asyncmy.Connection):
+        return False
+    return bool(cast(Any, driver)._stream_broken) if _IS_RECENT else has_ended(driver)
 
 
 def descriptor_of(driver: Any) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import cache
 from typing import Final, TypeAlias
 
 from streamfw.sql.database import SECOND, Record
@@ -12,7 +13,7 @@ from streamfw.sql.database import SECOND, Record
 from .dialect import filled
 from .link import Link, Result
 
-__all__ = ["NOW", "USUAL", "MySqlSession", "Send"]
+__all__ = ["NOW", "USUAL", "MySqlSession", "Send", "checks_snapshots"]
 
 Send: TypeAlias = Callable[[Sequence[str]], Awaitable[Result]]
 """Executes statements, and returns the result of the last."""
@@ -25,6 +26,19 @@ USUAL: Final = f"""sql_mode = concat_ws(',', {_STRICT}, nullif(replace(replace(r
 meaning of text. The others stay, because the SQL of the service is written for them."""
 _TOGETHER: Final = 256 * 1024  # characters of one round trip, unless a single row has more
 _ROWS: Final = re.compile(r"(insert .*? values )(\([^()]*\))(.*)", re.DOTALL)
+# The releases of MariaDB that brought ``innodb_snapshot_isolation`` to their series. All after the last one have it.
+_WITH_SWITCH: Final = ((10, 6, 18), (10, 11, 8), (11, 0, 6), (11, 1, 5), (11, 2, 4), (11, 4, 2))
+
+
+@cache
+def checks_snapshots(version: str) -> bool:
+    """Return whether a server has ``innodb_snapshot_isolation``. While that is on, locking a row that has changed
+    since the snapshot rolls the transaction back. Our statements lock rows in order to see such changes."""
+    release = tuple(map(int, re.findall(r"\d+", version)[:3]))
+    has_switch = release >= _WITH_SWITCH[-1] or any(
+        first[:2] == release[:2] and first <= release for first in _WITH_SWITCH
+    )
+    return has_switch and "MariaDB" in version
 
 
 class MySqlSession:
@@ -33,6 +47,7 @@ class MySqlSession:
     def __init__(self, send: Send, *first: str) -> None:
         self._send, self._deferred, self._size = send, list(first), 0
         self._clock: tuple[int, float] | None = None
+        self._prefix = ""
 
     @classmethod
     def on(cls, link: Link, *first: str) -> MySqlSession:
@@ -51,7 +66,7 @@ class MySqlSession:
     async def _add(self, statement: str) -> None:
         if self._size and self._size + len(statement) > _TOGETHER:
             await self.flush()
-        self._deferred.append(statement)
+        self._deferred.append(self._prefix + statement)
         self._size += len(statement)
 
     async def _result(self, sql: str, values: Sequence[object]) -> Result:
@@ -88,6 +103,11 @@ class MySqlSession:
             size += len(text)
         if some:
             await self._add(head + ",".join(some) + tail)
+
+    def note_lent(self, version: str) -> None:
+        """Note that the connection has another program's settings. `version`: that of its server."""
+        if checks_snapshots(version):
+            self._prefix = "set statement innodb_snapshot_isolation = off for "
 
     def note_time(self, now: int) -> None:
         """Note the value of `NOW` that has just arrived."""

@@ -42,6 +42,7 @@ class _Options(BrokerOptions, frozen=True, kw_only=True):
     pool_size: int = 10
     max_body: int = 4 * 1024 * 1024
     auto_migrate: bool = True
+    xa: bool = True
     poll: float = 0.25
     command_timeout: float = 15.0
     connect_timeout: float = 10.0

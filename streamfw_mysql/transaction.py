@@ -2,7 +2,8 @@
 
 MySQL ends a transaction without telling its owner: a deadlock rolls it back, and DDL or ``BEGIN`` commit it. Later
 statements then begin a new one. In an XA transaction, the server refuses all of those. So a handler has one, which is
-committed in one phase. A handler's part also begins with a savepoint, and nothing is committed without that.
+committed in one phase, unless the option `xa` is off. A handler's part also begins with a savepoint, and its message is
+not finished without that.
 """
 
 from __future__ import annotations
@@ -56,6 +57,7 @@ _NOT_YOURS: Final = (
     "the transaction of the message ended within its handler, by a deadlock or a statement: do not begin, commit, "
     "roll back or run DDL in it, and let the error of a deadlock leave the handler"
 )
+_OF_OWNER: Final = ("begin", "commit", "rollback", "autocommit")  # methods of the driver
 _CANCELLED: Final = "MySQL: a statement of the handler was cancelled, which has ended its transaction"
 
 
@@ -90,6 +92,8 @@ class LongTransaction:
                 raise self._failed or BrokerUnavailable("MySQL: the transaction has ended")
             session = MySqlSession(self._link.send, *self._before, *first, *self._around[0])
             self._before = ()
+            if isinstance(self._link, LentLink):
+                session.note_lent(self._pool.login.version)
             try:
                 result = await work(session)
                 self._answer = await session.flush(*self._around[1], *last)
@@ -176,6 +180,8 @@ class HandlerTransaction(LongTransaction):
         self._database.silence.add(self.watch, self._probe)
         if self.loan is None:
             vars(self.connection)["query"] = self._query
+            if not self._database.has_xa:
+                vars(self.connection).update(dict.fromkeys(_OF_OWNER, _refuse))
 
     async def _query(self, sql: str | bytes, unbuffered: bool = False) -> object:
         """Every statement of a cursor passes here. Ours are bytes, and so are those of ``executemany``."""
@@ -244,7 +250,8 @@ class HandlerTransaction(LongTransaction):
         link, loan, self.loan = self._link, self.loan, None
         self._database.silence.remove(self.watch)
         if isinstance(link, Link):
-            vars(link.driver).pop("query", None)
+            for name in ("query", *_OF_OWNER):
+                vars(link.driver).pop(name, None)
         try:
             await super().close()
             if link is not None and link.broken and self.watch.cancelled:
@@ -252,6 +259,7 @@ class HandlerTransaction(LongTransaction):
                     await self._kill()
         finally:
             if loan is not None:
+                loan.lost = link is not None and link.broken
                 await loan.close(self._committed)
 
     async def undo(self) -> None:
@@ -261,6 +269,10 @@ class HandlerTransaction(LongTransaction):
     def was_ended(self) -> bool:
         """See `UnitOfWork.was_ended`."""
         return self._link is None or self._link.broken or self._failed is not None
+
+
+async def _refuse(*arguments: object) -> None:
+    raise BrokerRefused("MySQL: a handler must not begin, commit or roll back the transaction of its message")
 
 
 async def nothing(session: object) -> None:

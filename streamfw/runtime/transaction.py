@@ -14,7 +14,8 @@ from streamfw.failures.commits import error_of_handler
 from streamfw.middleware import Call
 from streamfw.observe.logs import about
 from streamfw.outcome import ACK, RELEASE, SETTLED, Ack, NotBegun, NotYet, Outcome, as_outcome
-from streamfw.store.sql import Lender, is_outdated_plan
+from streamfw.store.conflicts import is_conflict
+from streamfw.store.sql import Lender
 from streamfw.store.transactions import Terms
 from streamfw.unit_of_work import CURRENT_STEPS, CURRENT_UNIT, Steps
 from streamfw.util.printable import one_line
@@ -27,7 +28,6 @@ logger = logging.getLogger("streamfw")
 Begin: TypeAlias = Callable[[Sequence[Any]], AbstractAsyncContextManager[UnitOfWork]]
 TOO_OFTEN = 3  # broken transactions of one message
 CONFLICTS = 100  # the same for conflicts with other transactions
-_CONFLICT_STATES = ("40001", "40P01")  # Postgres has a state of its own for a deadlock
 _OWN_COMMIT = (
     "%s: its handler says begin or commit, which does nothing: its writes are committed with the end of its message. "
     "Remove that, or use a savepoint"
@@ -123,9 +123,9 @@ def in_transaction(
             error.delivery.lost = True
             return RELEASE  # the other messages of a batch are still ours
         except Exception as error:
-            if not began and isinstance(error, BrokerError) and not _is_conflict(error):
+            if not began and isinstance(error, BrokerError) and not is_conflict(error):
                 return NotBegun(error)
-            if not shared and _is_conflict(error):
+            if not shared and is_conflict(error):
                 if conflicts.again(deliveries[0].message_id):
                     raise
                 logger.debug("a transaction is repeated after a conflict", extra=about(deliveries[0]))
@@ -174,17 +174,6 @@ class _Broken:
             return True
         self._counts[message_id] = count
         return False
-
-
-def _is_conflict(error: BaseException | None) -> bool:
-    """Return whether the database asks for a repetition. ORMs and publishes have the driver's error as their cause."""
-    for _ in range(8):  # causes may form a cycle
-        if isinstance(error, BaseExceptionGroup):
-            return any(map(_is_conflict, error.exceptions))
-        if error is None or getattr(error, "sqlstate", None) in _CONFLICT_STATES or is_outdated_plan(error):
-            return error is not None
-        error = error.__cause__
-    return False
 
 
 async def _result(call: Call, message: Any) -> Any:

@@ -11,7 +11,9 @@ from streamfw import App, Message, subscriber
 from streamfw.errors import Unavailable
 from streamfw.orm.sqlalchemy import Sessions
 from streamfw_mysql import MySqlBroker, QueueTable, Transaction, migrate
+from streamfw_mysql.catalog import publishers_layout
 from streamfw_mysql.errors import Lost
+from streamfw_mysql.session import USUAL, MySqlSession
 from tests.helpers import eventually
 from tests.services import mysql as servers
 
@@ -135,3 +137,19 @@ async def test_after_an_unknown_error_at_the_commit_the_outcome_is_unknown(url):
         with pytest.raises(Lost, match="1399"):
             await link.send([f"xa start '{id(link)}'", "commit"])
         assert link.broken
+
+
+async def test_no_mode_changes_what_is_read_about_a_table(mysql, url):
+    mysql.sql("""create table job (id serial, doc json, `a "b` json, `select` json, note text check (note <> ''),
+        kind enum('a''b', 'c'), due timestamp(3) default now(3) on update now(3), twice int as (kind * 2))""")
+    modes = unusual(mysql).split("'")[1].split(",")
+    settings = ["sql_mode = ''", "sql_quote_show_create = 0", *[f"sql_mode = '{mode}'" for mode in modes]]
+    found = []
+    async with MySqlBroker(url).connect() as connection:
+        link = await connection.database.shared.take()
+        for setting in settings:
+            await link.run(f"set sql_quote_show_create = 1, {setting}; set {USUAL}")
+            layout = await publishers_layout(MySqlSession.on(link), QueueTable("job", id="id"), whole=True)
+            found.append((layout.facts, [(one.default, one.extra) for one in layout.columns.values()]))
+    assert [name for name, one in found[0][0].columns.items() if one.kind == "json"] == ["doc", 'a "b', "select"]
+    assert [setting for setting, one in zip(settings, found, strict=True) if one != found[0]] == []

@@ -42,6 +42,7 @@ _OPTIONS = (
     *("--innodb-buffer-pool-size=128M", "--performance-schema=off", "--loose-mysqlx=off", "--skip-innodb-doublewrite"),
     *("--loose-innodb-log-file-size=32M", "--loose-innodb-use-native-aio=0", "--max-allowed-packet=16M"),
     "--default-time-zone=+05:30",  # so that a statement fails its test if it depends on the zone
+    "--loose-innodb-snapshot-isolation=on",  # the default of MariaDB 11.8
 )
 
 

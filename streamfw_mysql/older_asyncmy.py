@@ -1,0 +1,121 @@
+"""Gives the connections of asyncmy 0.2 those parts of 0.3 that `link` and `login` rely on.
+
+Before 0.3, asyncmy sends the password in clear text to any server that asks, and overlooks the end of a transaction
+without autocommit. Before 0.2.14, its errors have no SQLSTATE. Before 0.2.13, it reads from streams, does not tell when
+they end, and goes on using them after a cancellation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Final
+
+import asyncmy
+from asyncmy.errors import MySQLError, OperationalError
+from asyncmy.protocol import MysqlPacket
+
+if TYPE_CHECKING:  # the stubs describe 0.3
+    _Connection: Any = object
+    _Packet: Any = object
+else:
+    _Connection, _Packet = asyncmy.Connection, MysqlPacket
+
+__all__ = ["connection_type", "has_ended"]
+
+_IN_CLEAR_TEXT: Final = (b"mysql_clear_password", b"dialog")
+_ASKS_FOR_KEY: Final = (b"\x01", b"\x02")  # of sha256_password and caching_sha2_password
+
+
+class _Before3(_Connection):  # type: ignore[misc]
+    def __init__(self, *, enable_cleartext_plugin: bool, **options: Any) -> None:
+        super().__init__(**options)
+        self._secure = options["ssl"] is not None  # or it encrypts the password twice, which the server refuses
+        self._trusted = enable_cleartext_plugin or bool(options["unix_socket"])
+        self._text_meta_cache: dict[object, object] = {}
+
+    async def _process_auth(self, plugin_name: bytes, auth_packet: object) -> object:
+        if plugin_name in _IN_CLEAR_TEXT and not self._trusted:
+            raise OperationalError(2059, "the server asks for the password in clear text")
+        return await super()._process_auth(plugin_name, auth_packet)
+
+    def write_packet(self, payload: bytes) -> None:
+        if not self.connected and not self._secure and payload in _ASKS_FOR_KEY:
+            raise OperationalError(2061, "the server's public key cannot be verified")
+        super().write_packet(payload)
+
+    async def _read_query_result(self, unbuffered: bool = False) -> None:
+        try:
+            await super()._read_query_result(unbuffered)
+        except asyncio.CancelledError:
+            self.close()  # the next statement would get this one's answer
+            raise
+        if self._result.description is None:
+            self.server_status = self._result.server_status
+
+
+class _PacketWithState(_Packet):  # type: ignore[misc]
+    def raise_for_error(self) -> None:
+        try:
+            super().raise_for_error()
+        except MySQLError as error:
+            if (data := self.get_all_data())[3:4] == b"#":
+                vars(error)["sqlstate"] = data[4:9].decode("latin-1")
+            raise
+
+
+class _WithoutStates(_Before3):
+    def read_packet(self, packet_type: type = _PacketWithState) -> Awaitable[object]:
+        packet: Awaitable[object] = super().read_packet(packet_type)
+        return packet
+
+
+class _Stream:
+    """Stands for the protocol of later releases."""
+
+    def __init__(self, reader: Any) -> None:
+        self._reader, self._closed_waiter = reader, asyncio.get_running_loop().create_future()
+        reader.feed_eof, reader.set_exception = self._ending(reader.feed_eof), self._ending(reader.set_exception)
+
+    def _ending(self, tell: Callable[..., None]) -> Callable[..., None]:
+        def end(*error: BaseException) -> None:
+            tell(*error)
+            if not self._closed_waiter.done():
+                self._closed_waiter.set_result(None)
+
+        return end
+
+    @property
+    def _read_waiter(self) -> object:
+        return self._reader._waiter
+
+
+class _OnStreams(_WithoutStates):
+    async def connect(self) -> None:
+        await super().connect()
+        self._proto, self._transport = _Stream(self._reader), self._writer.transport
+
+    def close(self) -> None:
+        super().close()
+        self._connected = False
+
+    @property
+    def _stream_broken(self) -> bool:
+        return self._writer is None or self._transport.is_closing() or self._proto._closed_waiter.done()
+
+
+def has_ended(driver: Any) -> bool:
+    """Return whether a connection of 0.2 that another program has opened has noticed its end."""
+    if hasattr(driver, "_stream_broken"):
+        return bool(driver._stream_broken)
+    return driver._writer is None or driver._writer.is_closing() or bool(driver._reader.at_eof())
+
+
+def connection_type(version: str) -> type[Any]:
+    """Return the class of connections for a release of asyncmy."""
+    release = tuple(map(int, re.findall(r"\d+", version)[:3]))
+    for first_without, kind in (((0, 2, 13), _OnStreams), ((0, 2, 14), _WithoutStates), ((0, 3), _Before3)):
+        if (0, 2) <= release < first_without:  # without its metadata, a recent one says 0.0.0
+            return kind
+    return asyncmy.Connection
