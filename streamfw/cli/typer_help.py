@@ -5,10 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any, TypeVar, get_type_hints
 
 import typer
-from typer.core import TyperCommand, TyperGroup
+from typer.core import TyperArgument, TyperCommand, TyperGroup
+from typer.models import ArgumentInfo
 
 from streamfw.observe.logs import without_passwords
 from streamfw.util.printable import printable
@@ -36,7 +37,21 @@ def _safe_usage_errors() -> Generator[None, None, None]:
         raise
 
 
+def _restore_help(argument: TyperArgument, function: Callable[..., Any]) -> None:
+    """With today's click, an older typer loses the help of an argument."""
+    hint = get_type_hints(function, include_extras=True).get(argument.name or "")
+    for marker in getattr(hint, "__metadata__", ()):
+        if isinstance(marker, ArgumentInfo):
+            argument.help = marker.help
+
+
 class _Command(TyperCommand):
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        for parameter in self.params:
+            if isinstance(parameter, TyperArgument) and parameter.help is None and self.callback is not None:
+                _restore_help(parameter, self.callback)
+
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         with _safe_usage_errors():
             return super().parse_args(ctx, args)

@@ -47,5 +47,5 @@ def parse(data):
     kind = DECLARED[declared % len(DECLARED)]
     row = dict[str, FIELDS[field % len(FIELDS)] | None]
     decode = DebeziumEnvelope(columns=kind and {"v": kind}).decoder(Change[row])
-    with suppress(ValueError):
+    with suppress(ValueError, msgspec.DecodeError):
         decode(body, head[2:].decode(errors="surrogateescape") or None)

@@ -62,5 +62,5 @@ async def _stream(data):
             event.types = tuple(TYPES.get(column.type_oid, TEXT) for column in event.columns)
         elif isinstance(event, ChangedRow):
             for read in key_of, as_json, *map(RowDecoder, ROWS):
-                with suppress(ValueError):
+                with suppress(ValueError, msgspec.DecodeError):
                     read(event)
