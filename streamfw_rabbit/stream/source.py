@@ -38,9 +38,20 @@ from streamfw_rabbit.consume.recovery import Recovery
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.settings import Settings
 from streamfw_rabbit.topology.declarations import group_queue, queue_ladder
+from streamfw_rabbit.topology.upkeep import Upkeep
 
 from .membership import GroupMembership
-from .stream import OPEN_LIMIT, WINDOW_LIMIT, Reading, Stream, StreamDelivery, has_notes, maker_of, start_of
+from .stream import (
+    OPEN_LIMIT,
+    WINDOW_LIMIT,
+    Reading,
+    Stream,
+    StreamDelivery,
+    has_notes,
+    maker_of,
+    start_of,
+    stream_plan,
+)
 
 __all__ = ["StreamSource"]
 
@@ -69,6 +80,8 @@ class StreamSource(Source):
         self._make = maker_of(subscription, stream)
         self._wake = Signal()
         self._readership = GroupMembership(subscription, stream, settings, consuming, self._wake)
+        plan = stream_plan(subscription, stream, settings)
+        self._upkeep = Upkeep(consuming, plan, lambda: self._readership.reader is not None and not self._stopped)
         self._recovery: Recovery | None = None
         if has_notes(subscription, stream, settings):
             notebook = Notebook(queue_ladder(group_queue(stream.name, subscription.group)), consuming, publishing)
@@ -89,6 +102,7 @@ class StreamSource(Source):
             task = asyncio.create_task(keep(), name=f"streamfw rabbit {self._subscription.name} {keep.__name__}")
             task.add_done_callback(self._task_ended)
             self._tasks.append(task)
+        self._upkeep.start()
 
     def _task_ended(self, task: asyncio.Task[None]) -> None:
         if task.cancelled() or (error := task.exception()) is None:
@@ -283,6 +297,7 @@ class StreamSource(Source):
         await self.stop()
         self._closed = True
         await ended(self._tasks)
+        await self._upkeep.close()
         if self._recovery is not None:
             if self._recovered is not None and self._recovered.live:
                 self._recovery.notebook.remove(_READS)
@@ -293,7 +308,11 @@ class StreamSource(Source):
         """See `Source.health`."""
         if self._closed:
             return Health(False, "closed")
-        return self._readership.health() if self._failure is None else Health.of_error(self._failure)
+        if self._failure is not None:
+            return Health.of_error(self._failure)
+        if self._upkeep.problem is not None and self._readership.reader is not None:
+            return Health(False, self._upkeep.problem, "blocked")
+        return self._readership.health()
 
     async def due_messages(self) -> Collection[Hashable]:
         """See `Source.due_messages`."""

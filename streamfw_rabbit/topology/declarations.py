@@ -52,6 +52,7 @@ __all__ = [
     "plain_mistakes",
     "plan_of",
     "queue_ladder",
+    "renew_routes",
     "retries",
 ]
 
@@ -303,11 +304,30 @@ async def _require_type(
 
 async def _bind(supervisor: ConnectionSupervisor, plan: Plan) -> None:
     async with supervisor.declarations(f"{plan.where}: binding queue {plan.queue!r}") as channel:
-        if plan.exchange is not None:
-            await channel.queue_bind(plan.queue, plan.exchange)
-        for binding in plan.bindings:
-            name = binding.exchange.name
-            await channel.queue_bind(plan.queue, name, binding.key, arguments=dict(binding.arguments))
+        await _bind_on(channel, plan)
+
+
+async def _bind_on(channel: aiormq.Channel, plan: Plan) -> None:
+    if plan.exchange is not None:
+        await channel.queue_bind(plan.queue, plan.exchange)
+    for binding in plan.bindings:
+        await channel.queue_bind(plan.queue, binding.exchange.name, binding.key, arguments=dict(binding.arguments))
+
+
+async def renew_routes(supervisor: ConnectionSupervisor, plan: Plan) -> None:
+    """Bind the queue and its dead letters again. With ``passive``, only look for the exchanges. Raises a `BrokerError`:
+    `NotFound` if a part is missing."""
+    async with supervisor.declarations(f"{plan.where}: checking the routes of queue {plan.queue!r}") as channel:
+        if plan.declare == "passive":
+            checked = [one.exchange.name for one in plan.bindings if one.exchange.declare != "off"]
+            for name in dict.fromkeys([plan.exchange, *checked]):
+                if name is not None and not name.startswith("amq."):
+                    await channel.exchange_declare(name, passive=True)
+            return
+        await _bind_on(channel, plan)
+        if plan.dead_letter is not None and not plan.dead_letter_on_demand:
+            await channel.queue_bind(plan.dead_letter, f"{plan.dead_letter}{_KEPT}")
+            await channel.exchange_declare(plan.dead_letter, passive=True)
 
 
 def _ladders_to(plan: Plan) -> Sequence[Ladder]:

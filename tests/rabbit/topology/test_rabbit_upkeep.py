@@ -1,0 +1,68 @@
+"""Exchanges and bindings that somebody deletes while their subscribers run."""
+
+from __future__ import annotations
+
+import pytest
+
+from streamfw_rabbit import Exchange, MemoryOffsets, RabbitQueue, Stream
+from streamfw_rabbit.topology import upkeep
+from tests.helpers import eventually
+from tests.rabbit.rabbit_broker_kit import Raw, connected, member, outgoing, send
+from tests.services.rabbit import Rabbit
+
+EVENTS = Exchange("orders", "topic")
+
+
+@pytest.fixture(autouse=True)
+def often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(upkeep, "EVERY", 0.05)
+
+
+@pytest.mark.parametrize(
+    ("name", "source", "queue", "key"),
+    [
+        ("orders", None, "orders.shop", ""),
+        ("mail", RabbitQueue("mail", exchange=EVENTS, bind=["#"]), "mail", "#"),
+        ("audit", Stream("audit", exchange=EVENTS, bind=["#"], offset="first", store=MemoryOffsets()), "audit", "#"),
+    ],
+    ids=["name", "queue", "stream"],
+)
+async def test_what_was_declared_comes_back(
+    rabbit: Rabbit, other: Raw, name: str, source: object, queue: str, key: str
+) -> None:
+    async with connected(rabbit) as connection, member(connection, name, source=source, dead_letter="dead") as one:
+
+        async def arrives(name: str) -> None:
+            async def routed() -> bool:
+                return await send(connection, outgoing(name)) == [None]
+
+            await eventually(routed)
+
+        channel = await other.channel()
+        await channel.queue_unbind(queue, "orders", key)
+        await arrives("orders")
+        await one.acknowledge(await one.take(1))
+        await channel.exchange_delete("orders")
+        await arrives("orders")
+        await one.acknowledge(await one.take(1))
+        await channel.exchange_delete("dead.kept")
+        await arrives("dead")
+        await other.delete("dead")
+        await arrives("dead")
+        await other.left("dead", 1)
+        await eventually(lambda: one.source.health().ok)
+
+
+@pytest.mark.parametrize("declare", ["declare", "passive"])
+async def test_health_names_an_exchange_that_may_not_be_declared(rabbit: Rabbit, other: Raw, declare: str) -> None:
+    source = RabbitQueue("mail", exchange=Exchange("orders", "topic", declare="passive"), bind=["#"])
+    channel = await other.channel()
+    await channel.exchange_declare("orders", exchange_type="topic")
+    if declare == "passive":
+        await other.declare("mail")
+    async with connected(rabbit, declare=declare) as connection, member(connection, "mail", source=source) as one:
+        await channel.exchange_delete("orders")
+        await eventually(lambda: not one.source.health().ok)
+        assert "no exchange 'orders'" in one.source.health().detail
+        await channel.exchange_declare("orders", exchange_type="topic")
+        await eventually(lambda: one.source.health().ok)
