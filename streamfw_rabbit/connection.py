@@ -17,6 +17,7 @@ from streamfw_rabbit.admin.reading import lacks_get, peek_ordered
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.consume.direct_replies import ReplySource
 from streamfw_rabbit.consume.notebook import Notebook
+from streamfw_rabbit.consume.seats import Seats
 from streamfw_rabbit.consume.source import RabbitSource
 from streamfw_rabbit.discarding import QueueRemoval
 from streamfw_rabbit.errors import ChannelGone
@@ -27,6 +28,7 @@ from streamfw_rabbit.topology import declarations as topology
 from streamfw_rabbit.topology.queue import RabbitQueue
 from streamfw_rabbit.topology.server_versions import OLDEST, require
 
+from .private import AIORMQ
 from .settings import Declare, Settings, connection_options
 
 __all__ = ["RabbitConnection", "subscription_mistakes"]
@@ -38,7 +40,7 @@ _CHECK: Final = 5.0  # seconds for an answer of the server
 
 class RabbitConnection(Administration, Retrying, Discarding, Connection):
     """Created by `RabbitBroker.connect`. Has two AMQP connections, because an alarm blocks the one that publishes, and
-    consumers must not be blocked."""
+    consumers must not be blocked. Subscribers beyond the server's limit of channels get further ones."""
 
     peek_delivers = True
 
@@ -47,11 +49,13 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
         self.consuming = ConnectionSupervisor(connection_options(settings, "consuming"))
         self.publishing = ConnectionSupervisor(connection_options(settings, "publishing"))
         self.publisher = RabbitPublisher(self.publishing, self.consuming, settings)
+        self._seats = Seats(self.consuming)
         self._sources: list[RabbitSource | StreamSource | ReplySource] = []
         self.closed = False
 
     async def begin(self) -> None:
         """Connect. Raises a `BrokerError` after the first failure, because the caller retries."""
+        AIORMQ.require()
         self.consuming.start()
         self.publishing.start()
         for supervisor in (self.consuming, self.publishing):
@@ -73,7 +77,9 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
             return inbox
         if mistakes := list(subscription_mistakes(subscription, self.settings)):
             raise BrokerRefused(f"{subscription!r}: {'; '.join(mistakes)}")
-        source = self._source(subscription)
+        connection = await self.consuming.connected(self.settings.connect_timeout)
+        self._check_open()
+        source = self._source(subscription, connection.channel_max)
         self._sources = [one for one in self._sources if not one.closed]
         self._sources.append(source)
         try:
@@ -103,12 +109,18 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
         await topology.declare(self.consuming, plan, connection.server_version)
         return None
 
-    def _source(self, subscription: Subscription) -> RabbitSource | StreamSource:
+    def _source(self, subscription: Subscription, channel_max: int) -> RabbitSource | StreamSource:
+        channels = 2 if isinstance(subscription.source, Stream) else 1  # the second finds the stream's end
+        consuming = self._seats.free(channels, channel_max)
+        source: RabbitSource | StreamSource
         if isinstance(subscription.source, Stream):
-            return StreamSource(subscription, subscription.source, self.settings, self.consuming, self.publisher)
-        plan = topology.plan_of(subscription, self.settings)
-        retries = topology.retries(subscription, self.settings)
-        return RabbitSource(subscription, plan, self.settings, self.consuming, self.publisher, retries)
+            source = StreamSource(subscription, subscription.source, self.settings, consuming, self.publisher)
+        else:
+            plan = topology.plan_of(subscription, self.settings)
+            retries = topology.retries(subscription, self.settings)
+            source = RabbitSource(subscription, plan, self.settings, consuming, self.publisher, retries)
+        self._seats.take(consuming, source, channels)
+        return source
 
     def publish(self, messages: Sequence[Outgoing]) -> Coroutine[Any, Any, Sequence[PublishError | None]]:
         """See `Connection.publish`."""
@@ -232,7 +244,7 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
         self.closed = True
         await asyncio.gather(*(source.close() for source in self._sources))
         await self.publisher.close(asyncio.get_running_loop().time() + _CLOSE)
-        await asyncio.gather(self.consuming.close(), self.publishing.close())
+        await asyncio.gather(*(one.close() for one in self._seats.supervisors), self.publishing.close())
 
 
 async def _first(supervisor: ConnectionSupervisor) -> None:

@@ -101,6 +101,7 @@ _READER: Final = UrlReader(
     secure="amqps",
     form="amqp://user:password@host:port,host:port/vhost?option=value (or amqps://..)",
     path="vhost",
+    aliases={"cafile": "ca", "cacertfile": "ca", "certfile": "cert", "keyfile": "key"},  # of aio-pika and RabbitMQ
 )
 
 

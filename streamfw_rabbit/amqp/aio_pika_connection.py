@@ -17,8 +17,8 @@ async def connect(options: ConnectionOptions) -> aio_pika.Connection:
     password, tls = await options.current_password(), options.current_tls()
     failures: list[BrokerError] = []
     for host, port in options.hosts:
-        url = options.url(host, port, password)
-        connection = aio_pika.Connection(url, ssl_context=tls, client_properties={"connection_name": options.name})
+        url = options.url(host, port, password).update_query(name=options.name)
+        connection = aio_pika.Connection(url, ssl_context=tls)
         try:
             await connection.connect(options.timeout)
         except DRIVER_ERRORS as error:

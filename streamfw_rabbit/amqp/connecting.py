@@ -20,11 +20,14 @@ from streamfw_rabbit.errors import DRIVER_ERRORS, AccessRefused, Closed, closing
 from .connection import ServerConnection
 from .fast_channel import FastConnection, FastSocketFactory
 from .library_channel import LibraryConnection
+from .pamqp_3 import mend_negative_numbers
 from .quiet_connection import QuietConnection
 from .renewal import keep_renewing
 from .transport import SocketFactory
 
 __all__ = ["ConnectionOptions", "connect"]
+
+mend_negative_numbers()
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -80,12 +83,12 @@ async def connect(options: ConnectionOptions, where: tuple[str, int], number: in
     # Keep aiormq's own properties. If "capabilities" were replaced, the server would not announce blocked connections
     # and ended consumers.
     named: dict[str, Any] = {"connection_name": options.name, "product": "streamfw"}
-    library = QuietConnection(options.url(host, port, password), transport_factory=factory, client_properties=named)
+    library = QuietConnection(options.url(host, port, password), transport_factory=factory)
     kind = FastConnection if fast else LibraryConnection
     try:
         async with asyncio.timeout(options.timeout):
             await _open(factory, host, port, tls)
-            await library.connect()
+            await library.connect(named)
         connection = kind(library, factory, number=number, where=place, heartbeat=options.heartbeat)
     except BaseException as error:
         await _give_up(library, factory)

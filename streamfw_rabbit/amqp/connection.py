@@ -12,6 +12,7 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
 from typing import Any, ClassVar, Final, TypeVar, cast
+from weakref import WeakValueDictionary
 
 import aiormq
 from aiormq.abc import ChannelFrame
@@ -31,6 +32,8 @@ log = logging.getLogger("streamfw.rabbit")
 _L = TypeVar("_L", bound=aiormq.Channel)
 
 _CLOSE_TIMEOUT: Final = 5.0
+_CROWDED: Final = 10.0  # seconds to wait for a free channel number
+_PACE: Final = 0.005  # seconds between two searches for one
 
 
 class WriteQueue:
@@ -46,6 +49,11 @@ class WriteQueue:
         self._queue = queue
         self._closing = closing
         self._late: asyncio.Task[None] | None = None
+
+    @property
+    def is_late(self) -> bool:
+        """Whether a CloseOk still waits."""
+        return self._late is not None and not self._late.done()
 
     async def put(self, frame: ChannelFrame) -> None:
         self._look(frame)
@@ -103,6 +111,8 @@ class ServerConnection(ABC):
         self._protocol = protocol
         protocol.greeting = False
         self._last_number = 0
+        self._last_users: WeakValueDictionary[int, aiormq.Channel] = WeakValueDictionary()  # by number
+        self._numbering = asyncio.Lock()
         self._loop = asyncio.get_running_loop()
         self.ended: asyncio.Future[Closed] = self._loop.create_future()
         self._calls: set[asyncio.Task[Any]] = set()
@@ -121,7 +131,11 @@ class ServerConnection(ABC):
         """Register a channel with that number. It is not open yet."""
 
     def is_free(self, number: int) -> bool:
-        return number not in self.library.channels
+        """aiormq forgets a channel that the server closes before it has answered, so that is checked too."""
+        if number in self.library.channels:
+            return False
+        last = self._last_users.get(number)
+        return last is None or (last.is_closed and not cast("WriteQueue", last.write_queue).is_late)
 
     async def channel(self, *, confirms: bool = False, timeout: float = 10.0) -> BaseChannel:
         """Open a new channel. With `confirms`, it can be used for publishing.
@@ -129,9 +143,7 @@ class ServerConnection(ABC):
         Raises `BrokerUnavailable` if that takes longer than `timeout` seconds. Opening hangs while the server blocks
         publishers on this connection.
         """
-        if self.closed is not None:
-            raise ChannelGone(self.closed, "opening a channel")
-        channel = self.make_channel(self._next_number(), confirms)
+        channel = self.make_channel(await self._free_number("opening a channel"), confirms)
         self.channels[channel.number] = channel
         opening = asyncio.create_task(channel.open())
         try:
@@ -165,9 +177,8 @@ class ServerConnection(ABC):
     async def declarations(self, doing: str = "declaring") -> AsyncIterator[DeclaringChannel]:
         """A channel of aiormq for declarations. It is closed afterwards, because a refusal closes it anyway. Refusals
         are raised as described in `errors`."""
-        if self.closed is not None:
-            raise ChannelGone(self.closed, doing)
-        channel = self._known(DeclaringChannel(self.library, self._next_number(), publisher_confirms=False))
+        number = await self._free_number(doing)
+        channel = self._known(DeclaringChannel(self.library, number, publisher_confirms=False))
         try:
             await channel.open()
             yield channel
@@ -195,15 +206,31 @@ class ServerConnection(ABC):
     def _known(self, channel: _L) -> _L:
         """Register the channel with aiormq's connection."""
         channel.write_queue = cast("asyncio.Queue[ChannelFrame]", WriteQueue(self.library.write_queue))
-        self.library.channels[channel.number] = channel
+        self.library.channels[channel.number] = self._last_users[channel.number] = channel
         return channel
 
-    def _next_number(self) -> int:
+    async def _free_number(self, doing: str) -> int:
+        """Return the number for a new channel. Use it before the next await. If all are in use, callers wait in turn,
+        because most channels are closed soon. Raises `BrokerUnavailable`."""
+        end = self._loop.time() + _CROWDED
+        async with self._numbering:
+            while self.closed is None:
+                if (number := self._next_number()) is not None:
+                    return number
+                if self._loop.time() >= end:
+                    raise BrokerUnavailable(
+                        f"{doing}: all {self.channel_max} channels of the connection to {self.where} are in use; "
+                        "raise channel_max in rabbitmq.conf"
+                    )
+                await asyncio.sleep(_PACE)
+            raise ChannelGone(self.closed, doing)
+
+    def _next_number(self) -> int | None:
         for _ in range(self.channel_max):
             self._last_number = self._last_number % self.channel_max + 1
             if self.is_free(self._last_number):
                 return self._last_number
-        raise BrokerUnavailable(f"{self.where}: all {self.channel_max} channels of the connection are in use")
+        return None
 
     def forget(self, number: int, channel: BaseChannel) -> None:
         if self.channels.get(number) is channel:

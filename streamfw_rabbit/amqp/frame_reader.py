@@ -29,6 +29,7 @@ _METHOD: Final = struct.Struct(">HH")
 _UNDECODABLE: Final = (PAMQPException, ValueError, OverflowError, OSError, struct.error, IndexError, RecursionError)
 _METHODS: Final = 1
 _HEADERS: Final = 2
+_MORE_FLAGS: Final = _HEADER.size + 1  # the byte whose last bit says that more flags follow
 # Methods with text from publishers. Their arguments in order: a number of bytes, or None for a short string.
 _NAMES: Final[dict[tuple[int, int], tuple[int | None, ...]]] = {
     (60, 60): (None, 9, None, None),  # Deliver: consumer tag; delivery tag, redelivered; exchange, routing key
@@ -72,6 +73,8 @@ class FrameReader:
             raise AMQPConnectionError(f"Server connection unexpectedly closed: {error}") from error
         except OSError as error:
             raise AMQPConnectionError(f"Server connection reset: {error!r}") from error
+        if kind == _HEADERS and size > _MORE_FLAGS and payload[_MORE_FLAGS] & 1:  # pamqp 3 would never return
+            return len(start) + len(payload), channel, _damaged(kind, payload)
         try:
             return pamqp.frame.unmarshal(start + payload)
         except _UNDECODABLE as error:

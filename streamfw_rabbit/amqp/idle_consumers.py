@@ -20,6 +20,7 @@ from uuid import uuid4
 import aiormq
 from aiormq.abc import DeliveredMessage
 
+from streamfw.brokerkit.keepalive import keep_alive
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw_rabbit.errors import AccessRefused, NotFound
 
@@ -98,6 +99,7 @@ class _Consumers:
 
 class _Links:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        keep_alive(writer.transport)
         self._reader, self._writer = reader, writer
         self._count = 0
         self._next = asyncio.create_task(self._read())

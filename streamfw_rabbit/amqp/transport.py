@@ -12,6 +12,8 @@ from typing import Any, cast
 from aiormq.connection import TransportFactory
 from yarl import URL
 
+from streamfw.brokerkit.keepalive import keep_alive
+
 from . import frame_parser as _wire
 from .channel_base import told
 
@@ -41,6 +43,7 @@ class SocketProtocol(asyncio.StreamReaderProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         self.transport = cast("asyncio.Transport", transport)
+        keep_alive(transport)  # heartbeats may be off
         # `drain` waits until everything is sent, not only until little is left. high=0 would not work, because
         # asyncio's TLS would never resume.
         self.transport.set_write_buffer_limits(high=1, low=0)

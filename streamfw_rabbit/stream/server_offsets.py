@@ -31,6 +31,7 @@ from streamfw.brokerkit.secrets import Password, Secret
 from streamfw.brokerkit.spelling import clean_url
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable, redact
 from streamfw.store.offsets import Bookmark, OffsetStore, Place
+from streamfw_rabbit.private import RSTREAM
 
 if TYPE_CHECKING:
     from rstream.client import Client
@@ -87,6 +88,10 @@ class ServerOffsets(OffsetStore):
         self.tls = parts.scheme == _TLS
         self.username = unquote(parts.username)
         self.vhost = unquote(parts.path[1:]) if len(parts.path) > 1 else None
+        if parts.query:
+            log.warning("ServerOffsets: the options behind '?' in its URL have no effect; give them as arguments")
+        if ca is not None and not self.tls:
+            log.warning("ServerOffsets: ca= has no effect, and nothing is encrypted; write %s:// in its URL", _TLS)
 
     def open(self, place: Place) -> Bookmark:
         """See `OffsetStore.open`."""
@@ -234,4 +239,5 @@ def _driver() -> Any:
         import rstream.client
     except ImportError as error:
         raise BrokerRefused(f"ServerOffsets: install streamfw[rabbit-stream]: {error}") from error
+    RSTREAM.require()
     return rstream

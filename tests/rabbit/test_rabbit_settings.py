@@ -59,6 +59,7 @@ def test_certificates(certificates: Path) -> None:
     ca, cert, key = (certificates / name for name in ("ca.crt", "server.crt", "server.key"))
     settings = parsed("amqps://h/?auth=external", ca=ca, cert=cert, key=key)
     assert settings.ca == str(ca)
+    assert parsed(f"amqps://h/?auth=external&cafile={ca}&certfile={cert}&keyfile={key}") == settings
     options = connection_options(settings, "testing")
     assert (options.auth, options.tls is not None) == ("external", True)
     with pytest.raises(ValueError, match="not a certificate and its key"):

@@ -515,8 +515,10 @@ async def test_numbers_of_channels_are_used_again(
         assert numbers <= {1, 2, 3, 4, 5}
         await eventually(lambda: not r.connection.channels)
         many = [await r.channel() for _ in range(5)]
-        with pytest.raises(BrokerUnavailable, match="all 5 channels"):
-            await r.channel()
+        with monkeypatch.context() as impatient:
+            impatient.setattr("streamfw_rabbit.amqp.connection._CROWDED", 0.0)
+            with pytest.raises(BrokerUnavailable, match="all 5 channels"):
+                await r.channel()
         await many[2].close()
         assert (await r.channel()).number == many[2].number
         assert (r.ends, len(r.ups)) == ([], 1)

@@ -28,6 +28,7 @@ from streamfw_rabbit.amqp import frame_parser as _wire
 from streamfw_rabbit.amqp import frame_writer as _frames
 from streamfw_rabbit.amqp import properties as _content
 from streamfw_rabbit.amqp.channel import SEQUENCE_HEADER, Properties, RawDelivery, Returned
+from streamfw_rabbit.amqp.frame_reader import FrameReader, properties_of
 from streamfw_rabbit.amqp.frame_writer import DoesNotFit
 from streamfw_rabbit.amqp.library_channel import LibraryChannel, LibraryDelivery, _Frames
 from streamfw_rabbit.errors import Closed
@@ -170,7 +171,8 @@ short = st.text(max_size=40)
 # pamqp refuses to make a frame with other names of exchanges and queues; the server does not, and reading neither does.
 entities = st.from_regex(r"[a-zA-Z0-9_.:-]{0,20}", fullmatch=True)
 timestamps = st.integers(0, 2**32 - 1).map(lambda seconds: datetime.fromtimestamp(seconds, tz=UTC))
-decimals = st.builds(lambda number, scale: Decimal(number).scaleb(-scale), st.integers(0, 2**31 - 1), st.integers(0, 9))
+scales = st.integers(0, 6 if pamqp.__version__.startswith("3.") else 9)  # pamqp 3 writes 1E-7 as 0
+decimals = st.builds(lambda number, scale: Decimal(number).scaleb(-scale), st.integers(0, 2**31 - 1), scales)
 plain = st.one_of(
     st.none(), st.booleans(), st.integers(-(2**63), 2**63 - 1), st.text(max_size=30), timestamps, decimals,
     st.binary(max_size=20).map(bytearray),
@@ -496,13 +498,14 @@ def test_our_sequence_header_is_hidden_and_replaced(table: dict[str, Any], seque
         assert _content.decode(copy).headers == table
 
 
-def test_more_flags_than_there_are_properties() -> None:
+async def test_more_flags_than_there_are_properties() -> None:
     """The last bit says that more flags follow; nobody has defined any."""
     data = struct.pack(">HHH", 0x8081, 1, 0) + b"\1a" + b"\1m"
-    theirs = ContentHeader()
-    theirs.unmarshal(b"\0\x3c\0\0" + b"\0" * 8 + data)
+    stream = asyncio.StreamReader()
+    stream.feed_data(struct.pack(">BHIHHQ", 2, 1, 12 + len(data), 60, 0, 0) + data + b"\xce")
+    _, _, header = await anext(FrameReader(stream))
     ours = _content.decode(data)
-    assert ours == _content.from_library(theirs.properties)
+    assert ours == properties_of(header)
     assert (ours.content_type, ours.message_id) == ("a", "m")
 
 

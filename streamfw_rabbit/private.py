@@ -1,0 +1,25 @@
+"""The private and undocumented names of aiormq and rstream that this package uses. They are checked at the start."""
+
+from streamfw.brokerkit.private import PrivateParts
+
+__all__ = ["AIORMQ", "RSTREAM"]
+
+AIORMQ = PrivateParts(
+    "aiormq",
+    "7.2.4",
+    "streamfw cannot read from RabbitMQ or write to it",
+    {
+        "aiormq:Connection": "_Connection__reader _on_reader_done channels closing connection_tune ready "
+        "server_properties update_secret write_queue",
+        "aiormq:Channel": "_get_frame _on_get_frame _read_content consumers create_future create_task frames lock "
+        "rpc rpc_frames write_queue",
+        "aiormq.connection:FrameReceiver": "reader",
+    },
+)
+
+RSTREAM = PrivateParts(
+    "rstream",
+    "1.1.1",
+    "ServerOffsets cannot store offsets",
+    {"rstream.client:Client": "_conn add_stream authenticate is_connection_alive query_offset store_offset"},
+)
