@@ -71,7 +71,7 @@ class _Command(TyperCommand):
         for parameter in self.params:
             value = ctx.params.get(parameter.name)
             if isinstance(value, float) and math.isnan(value):  # before 0.29, typer's ranges let it pass
-                raise typer.BadParameter("nan is not a number", ctx, parameter)
+                ctx.fail(f"Invalid value for {parameter.opts[0]!r}: nan is not a number")
         return super().invoke(ctx)
 
 
