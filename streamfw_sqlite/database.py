@@ -29,11 +29,11 @@ class SqliteDatabase(Database):
     dialect, log = SqliteDialect(), logging.getLogger("streamfw.sqlite")
 
     def __init__(self, settings: Settings, changed: Callable[[], None]) -> None:
-        if sqlite3.sqlite_version_info < (3, 26):  # it has no `table_xinfo`
-            old = f"Python's library SQLite {sqlite3.sqlite_version} is too old: upgrade it to 3.26 or later"
+        if sqlite3.sqlite_version_info < (3, 30):  # it has no `nulls last`, and before 3.26 no `table_xinfo`
+            old = f"Python's library SQLite {sqlite3.sqlite_version} is too old: upgrade it to 3.30 or later"
             if sqlite3.sqlite_version_info < (3, 24):  # it has no upsert
                 raise BrokerRefused(old)
-            self.log.warning("%s, or your own tables cannot be queues", old)
+            self.log.warning("%s, or your own tables may fail, and their rows without a due time come first", old)
         files = Files(settings.path)
         self._reader, self._writer = Worker(settings, files), Worker(settings, files, changed)
         self.turns = Turns(settings, self._writer)

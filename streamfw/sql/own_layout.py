@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 
 from streamfw.bodies.row_types import ANY, Wanted
 from streamfw.message import Outgoing
@@ -13,7 +13,7 @@ from streamfw.tables.options import QueueTable
 from streamfw.tables.publishing import rejected, values_of
 from streamfw.tables.rules import body_columns
 
-from .database import SECOND, Dialect, Session
+from .database import SECOND, Dialect, Session, Work
 from .layout import Layout
 from .own_columns import OwnColumn
 
@@ -29,7 +29,7 @@ class OwnLayout(Layout):
 
     columns: Mapping[str, OwnColumn]
     roles: Mapping[str, OwnColumn]
-    read_again: Callable[[Session], Awaitable[OwnLayout]]
+    read_again: Work[OwnLayout]
 
     def __init__(
         self, dialect: Dialect, table: QueueTable, sql: str, columns: Mapping[str, OwnColumn], facts: TableFacts

@@ -243,10 +243,10 @@ async def test_the_claim_of_a_large_body_does_not_write_it_again(file, headers):
 
 
 async def test_an_old_library_is_named(file, monkeypatch, caplog):
-    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 25, 3))
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 29, 0))
     async with file.broker().connect():
-        assert "upgrade it to 3.26" in caplog.text
+        assert "upgrade it to 3.30" in caplog.text
     monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 22, 0))
-    with pytest.raises(BrokerRefused, match=r"upgrade it to 3\.26"):
+    with pytest.raises(BrokerRefused, match=r"upgrade it to 3\.30"):
         async with file.broker().connect():
             pass
