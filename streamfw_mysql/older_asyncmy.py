@@ -92,17 +92,19 @@ class _Stream:
 
 
 class _OnStreams(_WithoutStates):
+    _transport: Any = None
+
     async def connect(self) -> None:
         await super().connect()
         self._proto, self._transport = _Stream(self._reader), self._writer.transport
 
     def close(self) -> None:
         super().close()
-        self._connected = False
+        self._connected, self._transport = False, None
 
     @property
     def _stream_broken(self) -> bool:
-        return self._writer is None or self._transport.is_closing() or self._proto._closed_waiter.done()
+        return self._transport is None or self._transport.is_closing() or self._proto._closed_waiter.done()
 
 
 def has_ended(driver: Any) -> bool:

@@ -219,3 +219,26 @@ async def test_clusters_get_a_warning(url, monkeypatch, caplog):
         monkeypatch.setattr(database, "rows", lambda *_: rows("select 'wsrep_on', 'ON'"))
         await database.check_cluster()
     assert "Galera is not supported" in caplog.text and "Vitess is not supported" in caplog.text
+
+
+@pytest.mark.parametrize("plugin", [b"mysql_clear_password", b"caching_sha2_password"])
+async def test_an_unverified_server_does_not_get_the_password(plugin):
+    greeting = b"\x0a8.4.0\0" + bytes(4) + b"12345678\0\xff\xf7\xff\x02\0\x0f\0\x15" + bytes(10) + b"123456789012\0"
+    packets = [greeting + b"mysql_native_password\0", b"\xfe" + plugin + b"\0" + b"1" * 20 + b"\0", b"\x01\x04"]
+    received, ended = [], asyncio.Event()
+
+    async def serve(reader, writer):
+        for number, packet in enumerate(packets):
+            writer.write(len(packet).to_bytes(3, "little") + bytes([2 * number]) + packet)
+            received.append(await reader.read(1000))
+            if not received[-1]:
+                break
+        writer.close()
+        ended.set()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        url = f"mysql://u:secret@127.0.0.1:{server.sockets[0].getsockname()[1]}/shop?ssl_mode=disabled"
+        with pytest.raises(BrokerRefused, match=r"2059|2061"):
+            await Login(parsed(url)).connect("")
+        await ended.wait()
+    assert b"secret" not in b"".join(received)
