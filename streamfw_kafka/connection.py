@@ -33,6 +33,7 @@ from streamfw_kafka.consume.transactions import Transactions
 from streamfw_kafka.discarding import GroupRemoval
 from streamfw_kafka.publish.publisher import KafkaPublisher
 
+from .private import CONNECTING, CONSUMING, TRANSACTIONS
 from .settings import Settings
 from .shared.topics import SharedTopics, shared_mistakes
 from .topic import topic_of
@@ -55,6 +56,7 @@ class KafkaConnection(Administration, Details, Retrying, Discarding, SharedTopic
 
     async def begin(self) -> None:
         """Check that a server can be reached. Raises `BrokerError`."""
+        CONNECTING.require()
         await self.cluster.names()
 
     def check_open(self) -> None:
@@ -67,6 +69,9 @@ class KafkaConnection(Administration, Details, Retrying, Discarding, SharedTopic
         self.check_open()
         if mistakes := list(subscription_mistakes(subscription)):
             raise BrokerRefused(f"{subscription!r}: {'; '.join(mistakes)}")
+        CONSUMING.require()
+        if subscription.transactional:
+            TRANSACTIONS.require()
         if isinstance(subscription.source, Shared):
             return await self.open_shared(subscription)
         source = self._source_of(subscription)

@@ -11,8 +11,7 @@ from typing import ClassVar, Final
 
 import msgspec
 from aiokafka.errors import BrokerResponseError, GroupIdNotFound, NonEmptyGroup, UnknownMemberIdError
-from aiokafka.protocol.admin import DeleteGroupsRequest
-from aiokafka.protocol.api import Request, RequestStruct, Response
+from aiokafka.protocol.api import Response
 from aiokafka.protocol.types import Array, Int16, Int32, Schema, String
 from aiokafka.structs import TopicPartition
 
@@ -20,6 +19,7 @@ from streamfw.broker import Position
 from streamfw.errors import BrokerError, BrokerRefused, Unsupported
 from streamfw_kafka.errors import response_error
 from streamfw_kafka.protocol.nodes import by_topic
+from streamfw_kafka.protocol.requests import DeleteGroupsRequest, Request, RequestStruct
 
 from .cluster import Cluster, MissingTopic, topic_name_mistake
 from .mirrors import SUFFIX, in_use, read_mirrors, retire_mirrors

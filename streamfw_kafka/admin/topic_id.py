@@ -4,7 +4,7 @@ and aiokafka stops at version 5."""
 from __future__ import annotations
 
 from aiokafka.errors import IncompatibleBrokerVersion
-from aiokafka.protocol.api import Request, RequestStruct, Response
+from aiokafka.protocol.api import Response
 from aiokafka.protocol.types import (
     Boolean,
     CompactArray,
@@ -20,6 +20,7 @@ from aiokafka.protocol.types import (
 from streamfw.errors import BrokerError
 from streamfw_kafka.errors import response_error
 from streamfw_kafka.protocol.nodes import Nodes
+from streamfw_kafka.protocol.requests import Request, RequestStruct
 
 from .cluster import Cluster
 

@@ -36,8 +36,6 @@ from typing import TYPE_CHECKING, Any, cast
 
 from aiokafka import AIOKafkaProducer, TopicPartition
 from aiokafka.errors import IllegalOperation, KafkaError, MessageSizeTooLargeError, ProducerFenced
-from aiokafka.protocol.coordination import FindCoordinatorRequest
-from aiokafka.protocol.transaction import InitProducerIdRequest
 from aiokafka.structs import OffsetAndMetadata
 
 from streamfw.broker import Connection, Settlement, UnitOfWork
@@ -58,6 +56,7 @@ from streamfw_kafka.protocol.clients import throttled, use_links
 from streamfw_kafka.protocol.group_consumer import forbid_creation
 from streamfw_kafka.protocol.link import quota_text
 from streamfw_kafka.protocol.records import KEY_HASHES
+from streamfw_kafka.protocol.requests import FindCoordinatorRequest, InitProducerIdRequest
 from streamfw_kafka.publish.publisher import kind_of, record_of
 from streamfw_kafka.settings import Settings, client_arguments
 

@@ -13,6 +13,8 @@ from streamfw_kafka.errors import DRIVER_ERRORS, LoginFailed
 
 from .link import Link
 from .nodes import Nodes
+from .quiet import quieten
+from .requests import adapt
 
 __all__ = ["throttled", "use_links"]
 
@@ -47,7 +49,7 @@ def use_links(client: AIOKafkaClient, nodes: Nodes) -> None:
             if (node := client.cluster.broker_metadata(node_id)) is None:
                 raise StaleMetadata(f"node {node_id} is not known")
             async with client._get_conn_lock:
-                link = client._conns[key] = open_link(key) or await nodes.connector.connect(
+                link = client._conns[key] = open_link(key) or await nodes.connector.reconnect(
                     node.host, node.port, client._request_timeout_ms / 1000, client._on_connection_closed
                 )
         except DRIVER_ERRORS as error:
@@ -57,4 +59,6 @@ def use_links(client: AIOKafkaClient, nodes: Nodes) -> None:
             client.force_metadata_update()
         return link
 
+    adapt(client)
+    quieten(client)
     client.bootstrap, client._get_conn = bootstrap, get_conn

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from aiokafka import TopicPartition
-from aiokafka.protocol.api import Request, RequestStruct, Response
+from aiokafka.protocol.api import Response
 from aiokafka.protocol.types import (
     Boolean,
     CompactArray,
@@ -28,6 +28,7 @@ from aiokafka.protocol.types import (
 from streamfw_kafka.errors import response_error
 
 from .nodes import by_topic
+from .requests import Request, RequestStruct
 
 __all__ = ["RETRY_PAUSE", "StableOffsetFetchRequest", "offsets_in"]
 

@@ -1,7 +1,7 @@
 """The consumer of aiokafka with what a source needs beyond its public interface.
 
-Everything private that we use of aiokafka's consumer is in this module, each with the reason why the public method will
-not do. `test_kafka_client.py` checks the facts about aiokafka's source code that these reasons rest on,
+Each use of a private part has the reason why the public method will not do. `streamfw_kafka.private` lists their names.
+`test_kafka_client.py` checks the facts about aiokafka's source code that these reasons rest on,
 so a new version of aiokafka fails there and not in production.
 """
 
@@ -22,38 +22,22 @@ from aiokafka.coordinator.assignors.range import RangePartitionAssignor
 from aiokafka.coordinator.assignors.roundrobin import RoundRobinPartitionAssignor
 from aiokafka.coordinator.assignors.sticky.sticky_assignor import StickyPartitionAssignor
 from aiokafka.errors import KafkaError, NotCoordinatorForGroupError
-from aiokafka.protocol.group import JoinGroupRequest, LeaveGroupRequest, SyncGroupRequest
-from aiokafka.protocol.metadata import MetadataRequest
 from aiokafka.structs import OffsetAndMetadata
 
 from .assignor import RetryAwareAssignor
 from .clients import throttled
 from .committed_offsets import RETRY_PAUSE, StableOffsetFetchRequest, offsets_in
+from .requests import LeaveGroupRequest, protocols_of, without_creation
 
 __all__ = ["NOTHING", "NO_GENERATION", "GroupConsumer", "forbid_creation", "fresh_assignor"]
 
-# aiokafka logs errors that it retries by itself. Errors that it does not retry are raised here. If logging is not
-# configured, Python would print all of them.
-logging.getLogger("aiokafka").addHandler(logging.NullHandler())
-if logging.getLogger("aiokafka").level == logging.NOTSET:
-    logging.getLogger("aiokafka").setLevel(logging.WARNING)  # an application that wants more sets the level itself
-
-
-class _Calm(logging.Filter):
-    """Drops warnings of aiokafka about events that are normal in a consumer group. streamfw logs the result."""
-
-    ORDINARY = ("Heartbeat failed for group %s because it is rebalancing", "Group Coordinator Request failed: %s")
-
-    def filter(self, record: logging.LogRecord) -> bool:
-        return record.msg not in self.ORDINARY
-
-
-logging.getLogger("aiokafka.consumer.group_coordinator").addFilter(_Calm())
 log = logging.getLogger("streamfw.kafka")
 
 NOTHING = TopicPartition("\0nothing", 0)
 """A partition that does not exist. ``getmany(NOTHING)`` waits, leaves all buffers alone, and counts as a poll.
 (``getmany()`` without partitions means all partitions, and ``pause`` would discard their buffers.)"""
+
+_JOIN, _SYNC = 11, 14  # API keys
 
 QUIET_WAIT = 500  # milliseconds that the server may wait for records after a quiet second
 
@@ -121,9 +105,8 @@ class _AskingConnection:
     def __init__(self, connection: Any) -> None:
         self._connection = connection
 
-    async def send(self, request: MetadataRequest) -> Any:
-        request._allow_auto_topic_creation = False
-        return await self._connection.send(request)
+    async def send(self, request: object) -> Any:
+        return await self._connection.send(without_creation(request))
 
 
 def forbid_creation(client: Any) -> None:
@@ -179,11 +162,11 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         }
         send = coordinator._send_req
 
-        def send_with_all(request: object) -> object:
-            if isinstance(request, JoinGroupRequest):
+        def send_with_all(request: Any) -> object:
+            if request.API_KEY == _JOIN:
                 topics = self._subscription.topics
                 offered = [(name, one.metadata(topics).encode()) for name, one in others.items()]
-                request._group_protocols = [*request._group_protocols, *offered]
+                protocols_of(request).extend(offered)
             return send(request)
 
         coordinator._send_req = send_with_all
@@ -193,8 +176,8 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
         coordinator = self._coordinator
         send = coordinator._send_req
 
-        def send_timed(request: object) -> object:
-            if isinstance(request, SyncGroupRequest):
+        def send_timed(request: Any) -> object:
+            if request.API_KEY == _SYNC:
                 self.assignment_asked_at = time.monotonic()
             return send(request)
 

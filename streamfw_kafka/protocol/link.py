@@ -21,14 +21,15 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
-from aiokafka.conn import AIOKafkaConnection, CloseReason
-from aiokafka.protocol.produce import ProduceRequest
+from aiokafka.conn import CloseReason
 
+from streamfw.brokerkit.keepalive import keep_alive
 from streamfw.brokerkit.secrets import SecretUnavailable, current_tls
 from streamfw.brokerkit.trouble import Trouble
 from streamfw_kafka.errors import DRIVER_ERRORS, LoginFailed, refusal_in
 from streamfw_kafka.settings import Settings
 
+from .requests import Connection, ProduceRequest
 from .sasl import log_in
 
 __all__ = ["Connector", "Link", "quota_text"]
@@ -56,6 +57,7 @@ class Connector:
         self.settings = settings
         self._worked = False
         self._login = Trouble(log, "Kafka: logging in")
+        self._outages: dict[str, Trouble] = {}  # by node
         self._failed_at = self._warned_at = -math.inf
 
     @property
@@ -70,6 +72,21 @@ class Connector:
         with self.logging_in():
             link = Link(self, host, port, timeout, on_close)
             await link.open()
+        return link
+
+    async def reconnect(
+        self, host: str, port: int, timeout: float, on_close: Callable[[Link, CloseReason], None]
+    ) -> Link:
+        """Like `connect`, for a client of aiokafka, which tries again and again and tells nobody. Logs an outage."""
+        node = f"{host}:{port}"
+        outage = self._outages.setdefault(node, Trouble(log, f"Kafka: connecting to {node}"))
+        try:
+            link = await self.connect(host, port, timeout, on_close)
+        except DRIVER_ERRORS as error:
+            if not isinstance(error, LoginFailed):  # that has its own report
+                outage.failed(error)
+            raise
+        outage.worked()
         return link
 
     @contextmanager
@@ -101,7 +118,7 @@ class Connector:
             log.warning("Kafka: %s; waiting", quota_text(seconds))
 
 
-class Link(AIOKafkaConnection):  # type: ignore[misc, unused-ignore]  # no types in every version of aiokafka
+class Link(Connection):  # type: ignore[misc, unused-ignore]  # no types in every version of aiokafka
     """Created by `Connector.connect`."""
 
     def __init__(
@@ -135,6 +152,8 @@ class Link(AIOKafkaConnection):  # type: ignore[misc, unused-ignore]  # no types
         """Connect and log in."""
         async with asyncio.timeout(self._timeout):
             await self.connect()
+        if self._writer is not None:  # the server may have hung up
+            keep_alive(self._writer.transport)
         if self._settings.sasl:
             await self._log_in()
 

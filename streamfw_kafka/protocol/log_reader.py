@@ -12,6 +12,7 @@ from aiokafka.errors import KafkaError
 
 from streamfw.errors import BrokerError, BrokerUnavailable
 from streamfw_kafka.errors import translated
+from streamfw_kafka.private import CONSUMING
 from streamfw_kafka.settings import Settings, client_arguments
 
 from .clients import throttled, use_links
@@ -84,6 +85,7 @@ class Reader:
 async def reading(nodes: Nodes, spans: Spans, wait: float = 0.1) -> AsyncIterator[Reader]:
     """Read these partitions. Deleted records are left out. The server may wait `wait` seconds for new ones. Raises a
     `BrokerError`."""
+    CONSUMING.require()
     settings = nodes.settings
     consumer = AIOKafkaConsumer(
         group_id=None,

@@ -15,7 +15,6 @@ from typing import Any, TypeAlias, TypeVar
 
 from aiokafka.conn import CloseReason, collect_hosts
 from aiokafka.errors import KafkaConnectionError, StaleMetadata
-from aiokafka.protocol.metadata import MetadataRequest
 from aiokafka.structs import TopicPartition
 
 from streamfw.brokerkit.cancellation import ended
@@ -24,6 +23,7 @@ from streamfw_kafka.errors import DRIVER_ERRORS, translated
 from streamfw_kafka.settings import Settings
 
 from .link import Connector, Link, quota_text
+from .requests import MetadataRequest
 
 __all__ = ["Nodes", "by_topic"]
 

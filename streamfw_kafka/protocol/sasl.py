@@ -12,10 +12,11 @@ from typing import Any, Final
 
 from aiokafka.conn import ScramAuthenticator
 from aiokafka.errors import SaslAuthenticationFailed
-from aiokafka.protocol.admin import SaslAuthenticateRequest, SaslHandShakeRequest
 
 from streamfw_kafka.errors import response_error
 from streamfw_kafka.settings import Settings
+
+from .requests import SaslAuthenticateRequest, SaslHandShakeRequest
 
 __all__ = ["log_in"]
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 from aiokafka.consumer import fetcher
 from aiokafka.errors import CorruptRecordException
-from aiokafka.record.default_records import _DefaultRecordBatchPy
+from aiokafka.record import default_records
 from aiokafka.record.memory_records import MemoryRecords
 from aiokafka.record.util import decode_varint
 
@@ -100,7 +100,7 @@ class _Batch:
 
 def _read(data: memoryview) -> Iterator[Record]:
     """Yield the records of a batch (Kafka documentation, "Message Format")."""
-    batch = _DefaultRecordBatchPy(data)
+    batch = default_records._DefaultRecordBatchPy(data)
     batch._maybe_uncompress()
     buffer, at, count = batch._buffer, batch._pos, batch._num_records
     appended = batch.max_timestamp if batch.timestamp_type == batch.LOG_APPEND_TIME else None

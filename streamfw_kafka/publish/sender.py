@@ -32,9 +32,8 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from aiokafka.errors import ClusterAuthorizationFailedError, TopicAuthorizationFailedError
-from aiokafka.protocol.produce import ProduceRequest
-from aiokafka.protocol.transaction import InitProducerIdRequest
-from aiokafka.record.default_records import DefaultRecordBatchBuilder, _DefaultRecordBatchBuilderPy
+from aiokafka.record import default_records
+from aiokafka.record.default_records import DefaultRecordBatchBuilder
 
 from streamfw.brokerkit.cancellation import ended
 from streamfw.errors import (
@@ -51,6 +50,7 @@ from streamfw_kafka.errors import DRIVER_ERRORS, concerns_message, response_erro
 from streamfw_kafka.protocol.link import quota_text
 from streamfw_kafka.protocol.nodes import Nodes
 from streamfw_kafka.protocol.records import KEY_HASHES, Pairs, encoded, value_of
+from streamfw_kafka.protocol.requests import InitProducerIdRequest, ProduceRequest
 from streamfw_kafka.settings import Compression, Settings
 
 from .batches import Batch, Entry, ProducerIdentity, SendQueue, TargetTopic
@@ -353,7 +353,7 @@ class Sender:
     def _rebuilt(self, batch: Batch, entries: list[Entry]) -> Batch:
         """Build a new closed batch from these records, in place of `batch`. The builder in Python also accepts
         undecodable header names."""
-        again = Batch(_DefaultRecordBatchBuilderPy(*self._form, _NO_LIMIT), 0.0, batch.deadline)
+        again = Batch(default_records._DefaultRecordBatchBuilderPy(*self._form, _NO_LIMIT), 0.0, batch.deadline)
         again.until = 0.0
         again.entries = entries
         for index, (_, _, message) in enumerate(entries):

@@ -17,12 +17,12 @@ from aiokafka.errors import (
     OffsetOutOfRangeError,
     UnsupportedCodecError,
 )
-from aiokafka.protocol.fetch import FetchRequest
 
 from streamfw.errors import BrokerUnavailable
 from streamfw.shared.requests import OFFSET_BITS, OFFSET_MASK
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.errors import response_error
+from streamfw_kafka.protocol.requests import FetchRequest
 from streamfw_kafka.protocol.undecodable_headers import tolerate_undecodable_headers
 
 CACHE = 32 << 20  # bytes for each of the two caches of a reader

@@ -12,7 +12,6 @@ from typing import Final
 
 from aiokafka import TopicPartition
 from aiokafka.errors import GroupAuthorizationFailedError
-from aiokafka.protocol.metadata import MetadataRequest
 
 from streamfw.broker import Position
 from streamfw.brokerkit.cancellation import ended
@@ -27,6 +26,7 @@ from streamfw_kafka.admin.mirrors import Mirror, in_use, progress_in, read_mirro
 from streamfw_kafka.admin.topic_id import NO_ID, topic_id
 from streamfw_kafka.protocol.link import Connector
 from streamfw_kafka.protocol.records import MESSAGE_ID, key_of, message_id_in, visible_headers
+from streamfw_kafka.protocol.requests import MetadataRequest
 from streamfw_kafka.topic import Topic
 
 from .chunks import CACHE, LARGE, SMALL, Chunk, Chunks

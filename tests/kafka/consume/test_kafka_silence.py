@@ -1,11 +1,11 @@
 """A subscriber replaces connections that have gone silent, within `request_timeout`."""
 
 import pytest
-from aiokafka.protocol.fetch import FetchRequest
-from aiokafka.protocol.group import HeartbeatRequest, JoinGroupRequest, SyncGroupRequest
+from aiokafka.protocol.group import HeartbeatRequest_v1, JoinGroupRequest_v5, SyncGroupRequest_v3
 
 from streamfw import subscriber
 from streamfw_kafka import Topic
+from streamfw_kafka.protocol.requests import FetchRequest
 from tests.helpers import eventually
 from tests.kafka.kafka_apps import all_committed, app_of, fill, filled, numbers, source_of
 from tests.kafka.kafka_kit import desk
@@ -36,9 +36,9 @@ async def test_the_server_may_wait_with_a_join_and_a_fetch(kafka):
         await it.cluster.names()
         link = await it.cluster.nodes._somebody("asking")
         requests = [
-            HeartbeatRequest("g", 1, "m"),
-            FetchRequest(30_000, 1, 1000, 0, []),
-            JoinGroupRequest("g", 1, 1, "m", None, "consumer", []),
-            SyncGroupRequest("g", 1, "m", None, []),
+            HeartbeatRequest_v1("g", 1, "m"),
+            FetchRequest(30_000, 1, 1000, 0, []).prepare(link._versions),
+            JoinGroupRequest_v5("g", 1, 1, "m", None, "consumer", []),
+            SyncGroupRequest_v3("g", 1, "m", None, []),
         ]
-        assert [link._server_wait(one.prepare(link._versions)) for one in requests] == [0, 30, 605, 605]
+        assert [link._server_wait(one) for one in requests] == [0, 30, 605, 605]

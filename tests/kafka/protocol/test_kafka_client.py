@@ -1,28 +1,22 @@
-"""The private parts of aiokafka that streamfw_kafka uses, and the facts about its source that they rely on."""
+"""The facts about aiokafka's source that our use of its private parts relies on."""
 
 from __future__ import annotations
 
-import ast
 import asyncio
 import inspect
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from pathlib import Path
 from typing import Any
 
 import pytest
-from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
+from aiokafka import AIOKafkaConsumer, TopicPartition
 from aiokafka.client import AIOKafkaClient
 from aiokafka.conn import AIOKafkaConnection
 from aiokafka.consumer import fetcher, group_coordinator, subscription_state
 from aiokafka.coordinator.assignors.sticky.sticky_assignor import StickyPartitionAssignor
 from aiokafka.errors import KafkaError, UnknownMemberIdError
-from aiokafka.producer.sender import Sender
-from aiokafka.producer.transaction_manager import TransactionManager
-from aiokafka.protocol.metadata import MetadataRequest
-from aiokafka.record.default_records import _DefaultRecordBatchBuilderPy, _DefaultRecordBatchPy
+from aiokafka.protocol.struct import Struct
 
-import streamfw_kafka
 from streamfw_kafka.protocol.group_consumer import NO_GENERATION, NOTHING, GroupConsumer, fresh_assignor
 from tests.helpers import eventually
 from tests.kafka.kafka_apps import fill, filled, topic
@@ -47,94 +41,7 @@ def one_behind_another(text: str, *parts: str) -> bool:
     return True
 
 
-# ------------------------------------------------------------------ names
-
-# Each private name of aiokafka that streamfw_kafka uses: what of aiokafka has it, and how it is written there.
-NAMES: dict[str, tuple[Any, str]] = {
-    "_DefaultRecordBatchBuilderPy": (_DefaultRecordBatchBuilderPy, "class _DefaultRecordBatchBuilderPy"),
-    "_DefaultRecordBatchPy": (_DefaultRecordBatchPy, "class _DefaultRecordBatchPy"),
-    "_buffer": (_DefaultRecordBatchPy.__init__, "self._buffer = "),
-    "_client": (AIOKafkaConsumer.__init__, "self._client = "),
-    "_commit_refresh_task": (Coordinator.__init__, "self._commit_refresh_task = "),
-    "_coordination_task": (Coordinator.__init__, "self._coordination_task = "),
-    "_coordinator": (AIOKafkaConsumer.__init__, "self._coordinator = "),
-    "_do_commit_offsets": (Coordinator, "async def _do_commit_offsets(self, assignment, offsets):"),
-    "_fetch_task": (fetcher.Fetcher.__init__, "self._fetch_task = "),
-    "_fetcher": (AIOKafkaConsumer.__init__, "self._fetcher = "),
-    "_heartbeat_task": (Coordinator.__init__, "self._heartbeat_task = "),
-    "_maybe_uncompress": (_DefaultRecordBatchPy, "def _maybe_uncompress(self)"),
-    "_notify": (fetcher.Fetcher, "def _notify(self, future)"),
-    "_num_records": (_DefaultRecordBatchPy.__init__, "self._num_records = "),
-    "_partition_records": (fetcher.FetchResult.__init__, "self._partition_records = "),
-    "_pending_tasks": (fetcher.Fetcher.__init__, "self._pending_tasks = "),
-    "_pos": (_DefaultRecordBatchPy.__init__, "self._pos = "),
-    "_records_iterator": (fetcher.PartitionRecords.__init__, "self._records_iterator = "),
-    "_send_req": (Coordinator, "async def _send_req(self, request)"),
-    "_sender": (AIOKafkaProducer.__init__, "self._sender = "),
-    "_transaction_waiter": (TransactionManager.__init__, "self._transaction_waiter = "),
-    "_txn_manager": (AIOKafkaProducer.__init__, "self._txn_manager = "),
-    "_unpack_records": (fetcher.PartitionRecords, "def _unpack_records(self)"),
-    "_update_position": (fetcher.FetchResult, "def _update_position(self)"),
-    "_wait_consume_future": (fetcher.Fetcher.__init__, "self._wait_consume_future = "),
-    "_closed_fut": (AIOKafkaConnection.connect, "self._closed_fut = "),
-    "_conns": (AIOKafkaClient.send, "self._conns[(node_id, group)].send("),
-    "_get_conn_lock": (AIOKafkaClient, "def _get_conn_lock(self)"),
-    "_group_id": (AIOKafkaConsumer.__init__, "self._group_id = "),
-    "_md_synchronizer": (AIOKafkaClient.bootstrap, "self._sync_task = create_task(self._md_synchronizer())"),
-    "_on_connection_closed": (AIOKafkaClient._get_conn, "on_close=self._on_connection_closed"),
-    "_last_action": (AIOKafkaConnection._handle_frame, "self._last_action = time.monotonic()"),
-    "_reader": (AIOKafkaConnection.connect, "self._reader, self._writer, self._protocol = "),
-    "_requests": (AIOKafkaConnection.send, "(correlation_id, request_struct, fut)"),
-    "_request_timeout_ms": (AIOKafkaClient.__init__, "self._request_timeout_ms = "),
-    "_send_sasl_token": (AIOKafkaConnection, "def _send_sasl_token(self, payload, expect_response=True)"),
-    # These are names of ours as well, so no search finds them.
-    "_closed": (AIOKafkaConsumer.__init__, "self._closed = "),
-    "_consumer_record": (fetcher.PartitionRecords, "def _consumer_record(self, tp, record):"),
-    "_do_heartbeat": (Coordinator, "async def _do_heartbeat(self)"),
-    "_fetch_max_wait_ms": (fetcher.Fetcher._get_actions_per_node, "self._fetch_max_wait_ms,"),
-    "_last_fetch_ended": (subscription_state.SubscriptionState, "self._last_fetch_ended = "),
-    "_records": (fetcher.Fetcher.__init__, "self._records = "),
-    "_subscription": (AIOKafkaConsumer.__init__, "self._subscription = "),
-}
-
-# And what is not private by its name, but not documented either.
-UNDOCUMENTED: dict[str, tuple[Any, str]] = {
-    "assignment.state_value": (subscription_state.Assignment, "def state_value(self, tp"),
-    "assignment.tps": (subscription_state.Assignment, "def tps(self)"),
-    "fetched.check_assignment": (fetcher.FetchResult, "def check_assignment(self, tp)"),
-    "fetched.getall": (fetcher.FetchResult, "def getall(self, max_records=None)"),
-    "fetched.has_more": (fetcher.FetchResult, "def has_more(self)"),
-    "connection.connected": (AIOKafkaConnection, "def connected(self)"),
-    "client.send": (AIOKafkaClient, "async def send(self, node_id, request, *, group=ConnectionGroup.DEFAULT)"),
-    "coordinator.check_errors": (Coordinator, "def check_errors(self)"),
-    "coordinator.coordinator_dead": (Coordinator, "def coordinator_dead(self)"),
-    "coordinator.coordinator_id": (Coordinator.__init__, "self.coordinator_id = "),
-    "coordinator.ensure_coordinator_known": (Coordinator, "async def ensure_coordinator_known(self)"),
-    "coordinator.fetch_committed_offsets": (Coordinator, "async def fetch_committed_offsets(self, partitions)"),
-    "coordinator.generation": (Coordinator.__init__, "self.generation = "),
-    "coordinator.group_id": (Coordinator.__init__, "self.group_id = "),
-    "coordinator.member_id": (Coordinator.__init__, "self.member_id = "),
-    "fetcher.MemoryRecords": (fetcher.Fetcher._proc_fetch_request, "records = MemoryRecords(part_data[-1])"),
-    "producer.client": (AIOKafkaProducer.__init__, "self.client = "),
-    "sender.sender_task": (Sender, "def sender_task(self)"),
-    "state.highwater": (fetcher.Fetcher._proc_fetch_request, "tp_state.highwater = "),
-    "state.lso": (fetcher.Fetcher._proc_fetch_request, "tp_state.lso = "),
-    "state.timestamp": (fetcher.Fetcher._proc_fetch_request, "tp_state.timestamp = "),
-    "state.has_valid_position": (subscription_state.TopicPartitionState, "def has_valid_position(self)"),
-    "state.position": (subscription_state.TopicPartitionState, "def position(self)"),
-    "sticky.generation": (StickyPartitionAssignor, "generation: int = "),
-    "sticky.member_assignment": (StickyPartitionAssignor, "member_assignment: list[TopicPartition] | None = None"),
-    "sticky.on_generation_assignment": (StickyPartitionAssignor, "def on_generation_assignment(cls, generation"),
-    "subscription.assignment": (subscription_state.Subscription, "def assignment(self)"),
-    "subscription_state.abort_waiters": (subscription_state.SubscriptionState, "def abort_waiters(self, exc)"),
-    "subscription_state.subscription": (subscription_state.SubscriptionState, "def subscription(self)"),
-}
-
-
-@pytest.mark.parametrize("name", [*NAMES, *UNDOCUMENTED])
-def test_the_name_is_there(name: str) -> None:
-    where, written = (NAMES | UNDOCUMENTED)[name]
-    assert written in text_of(where)
+# ------------------------------------------------------------------ facts about its source
 
 
 def test_what_links_and_assignors_replace() -> None:
@@ -142,35 +49,6 @@ def test_what_links_and_assignors_replace() -> None:
     assert text_of(AIOKafkaClient.bootstrap, AIOKafkaClient._get_conn).count("create_conn(") == 2
     assert "wait_for(fut, self._request_timeout)" in text_of(AIOKafkaConnection.send)
     assert "self._lookup_assignor(" in text_of(Coordinator._on_join_complete)
-
-
-def test_each_private_name_that_is_used_is_in_the_table() -> None:
-    ours: set[str] = set()
-    used: dict[str, set[str]] = {}
-    for path in sorted(Path(streamfw_kafka.__file__).parent.rglob("*.py")):
-        for node in ast.walk(ast.parse(path.read_text())):
-            match node:
-                case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name) | ast.ClassDef(name=name):
-                    ours.add(name)
-                case ast.Attribute(attr=name, ctx=ast.Store()) | ast.Name(id=name, ctx=ast.Store()):
-                    ours.add(name)
-                case ast.Attribute(attr=name) | ast.alias(name=name):
-                    used.setdefault(name, set()).add(path.name)
-                case _:
-                    pass
-    private = {name: files for name, files in used.items() if name.startswith("_") and not name.startswith("__")}
-    assert {name: files for name, files in private.items() if name not in ours and name not in NAMES} == {}
-    assert set(NAMES) - set(private) == {
-        "_commit_refresh_task",
-        "_consumer_record",
-        "_do_heartbeat",
-        "_fetch_max_wait_ms",
-        "_last_fetch_ended",
-        "_pending_tasks",
-    }  # not read
-
-
-# ------------------------------------------------------------------ facts about its source
 
 
 def test_a_commit_is_one_attempt_and_takes_the_generation_before_it_suspends() -> None:
@@ -395,14 +273,14 @@ async def test_a_consumer_tells_whether_it_is_kept_in_the_group(kafka: Kafka) ->
 async def test_looking_for_leaders_makes_no_topic(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
     """A server makes topics that clients ask for, unless they forbid it; so a deleted one would come back."""
     asked: list[bool] = []
-    build = MetadataRequest.build
+    encode = Struct.encode
 
-    def noted(self: MetadataRequest, version: Any) -> Any:
-        if self._topics:
-            asked.append(self._allow_auto_topic_creation is False)
-        return build(self, version)
+    def noted(self: Any) -> Any:
+        if type(self).__name__.startswith("MetadataRequest") and self.topics:
+            asked.append(getattr(self, "allow_auto_topic_creation", True) is False)
+        return encode(self)
 
-    monkeypatch.setattr(MetadataRequest, "build", noted)
+    monkeypatch.setattr(Struct, "encode", noted)
     topic = await kafka.create_topic(new_name())
     consumer = GroupConsumer(fresh_assignor(), bootstrap_servers=kafka.bootstrap, group_id=new_name())
     asked.clear()

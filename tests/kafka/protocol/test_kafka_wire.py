@@ -11,7 +11,6 @@ import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.consumer import fetcher
 from aiokafka.errors import CorruptRecordException
-from aiokafka.protocol.produce import ProduceRequest
 from aiokafka.record._crc32c import crc as crc32c
 from aiokafka.record.default_records import DefaultRecordBatchBuilder, _DefaultRecordBatchPy
 from aiokafka.record.memory_records import MemoryRecords
@@ -21,6 +20,7 @@ from hypothesis import strategies as st
 from streamfw.message import TOMBSTONE, Headers
 from streamfw_kafka.protocol import undecodable_headers as foreign
 from streamfw_kafka.protocol.records import MESSAGE_ID, encoded, key_of, message_id_of, value_of, visible_headers
+from streamfw_kafka.protocol.requests import ProduceRequest
 from streamfw_kafka.protocol.undecodable_headers import TolerantRecords, tolerate_undecodable_headers
 from tests.kafka.kafka_kit import Desk, desk, new_name, outgoing, read
 from tests.services.kafka import Kafka

@@ -5,12 +5,13 @@ import random
 
 import confluent_kafka
 import pytest
-from aiokafka.protocol.api import Request, RequestStruct, Response
+from aiokafka.protocol.api import Response
 from aiokafka.protocol.types import Array, Boolean, Float64, Int16, Int32, Schema, String
 
 from streamfw import subscriber
 from streamfw.errors import TooLarge, Unavailable
 from streamfw_kafka.protocol.link import Link
+from streamfw_kafka.protocol.requests import Request, RequestStruct
 from tests.helpers import eventually
 from tests.kafka.kafka_apps import all_committed, app_of, fill, filled, topic
 from tests.kafka.kafka_kit import desk, new_name, read
@@ -106,7 +107,8 @@ async def test_no_request_exceeds_max_request(kafka, monkeypatch, transactional)
     sizes, send = [], Link._send_now
 
     def measured(self, request):
-        sizes.append(len(request.prepare(self._versions).encode()) + 30)
+        struct = request.prepare(self._versions) if isinstance(request, Request) else request
+        sizes.append(len(struct.encode()) + 30)
         return send(self, request)
 
     monkeypatch.setattr(Link, "_send_now", measured)

@@ -1,0 +1,81 @@
+"""The private and undocumented names of aiokafka that this package uses. They are checked at the start.
+
+Where there are two spellings, the second is that of aiokafka 0.12.
+"""
+
+from aiokafka.protocol import api
+
+from streamfw.brokerkit.private import PrivateParts
+
+__all__ = ["CONNECTING", "CONSUMING", "TRANSACTIONS"]
+
+_WORKS = "0.14.0"
+
+if hasattr(api, "RequestStruct"):
+    _SENDING = {
+        "aiokafka.protocol.produce:ProduceRequest": "_topics",
+    }
+    _ASKING = {
+        "aiokafka.protocol.group:JoinGroupRequest": "_group_protocols",
+        "aiokafka.protocol.metadata:MetadataRequest": "_topics",
+    }
+else:  # aiokafka 0.12
+    _SENDING = {"aiokafka.conn:VersionInfo": "_versions"}
+    _ASKING = {"aiokafka:AIOKafkaClient": "_api_version"}
+
+CONNECTING = PrivateParts(
+    "aiokafka",
+    _WORKS,
+    "streamfw cannot connect to Kafka or publish",
+    {
+        **_SENDING,
+        "aiokafka.conn:AIOKafkaConnection": "_closed_fut _last_action _loop _reader _request_timeout _requests "
+        "_send_sasl_token _versions|_version_info _writer connected",
+        "aiokafka.record.default_records": "_DefaultRecordBatchBuilderPy",
+    },
+)
+
+_CLIENT = {
+    **_ASKING,
+    "aiokafka.client:AIOKafkaClient": "_conns _get_conn _get_conn_lock _md_synchronizer _metadata_update "
+    "_on_connection_closed _request_timeout_ms _sync_task bootstrap cluster force_metadata_update send",
+}
+
+CONSUMING = PrivateParts(
+    "aiokafka",
+    _WORKS,
+    "streamfw cannot read from Kafka",
+    {
+        **_CLIENT,
+        "aiokafka:AIOKafkaConsumer": "_client _closed _coordinator _fetcher _group_id _subscription",
+        "aiokafka.consumer.fetcher": "MemoryRecords",
+        "aiokafka.consumer.fetcher:Fetcher": "_fetch_max_wait_ms _fetch_task _notify _pending_tasks _records "
+        "_wait_consume_future",
+        "aiokafka.consumer.fetcher:FetchResult": "_partition_records _update_position check_assignment getall has_more",
+        "aiokafka.consumer.fetcher:PartitionRecords": "_consumer_record _records_iterator _unpack_records "
+        "next_fetch_offset",
+        "aiokafka.consumer.group_coordinator:GroupCoordinator": "_commit_refresh_task _coordination_task "
+        "_do_commit_offsets _do_heartbeat _heartbeat_task _lookup_assignor _send_req check_errors coordinator_dead "
+        "coordinator_id ensure_coordinator_known fetch_committed_offsets generation group_id member_id",
+        "aiokafka.consumer.subscription_state:SubscriptionState": "_last_fetch_ended abort_waiters subscription topics",
+        "aiokafka.consumer.subscription_state:Subscription": "assignment",
+        "aiokafka.consumer.subscription_state:Assignment": "state_value tps",
+        "aiokafka.consumer.subscription_state:TopicPartitionState": "has_valid_position highwater lso position "
+        "timestamp",
+        "aiokafka.coordinator.assignors.sticky.sticky_assignor:StickyPartitionAssignor": "generation "
+        "member_assignment on_generation_assignment",
+        "aiokafka.record.default_records:_DefaultRecordBatchPy": "_buffer _maybe_uncompress _num_records _pos",
+    },
+)
+
+TRANSACTIONS = PrivateParts(
+    "aiokafka",
+    _WORKS,
+    "no subscriber can use transactional=True",
+    {
+        **_CLIENT,
+        "aiokafka:AIOKafkaProducer": "_sender _txn_manager client",
+        "aiokafka.producer.sender:Sender": "sender_task",
+        "aiokafka.producer.transaction_manager:TransactionManager": "_transaction_waiter fatal_error",
+    },
+)

@@ -1,0 +1,126 @@
+"""The names of `requests` for aiokafka 0.12, which has a class for each version of a request and chooses none.
+
+Only versions with the same fields are offered. Kafka 2.4 and 4 both have one of each. Delete this module when 0.12 is
+no longer supported.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, ClassVar, Final
+
+from aiokafka.conn import AIOKafkaConnection
+from aiokafka.errors import IncompatibleBrokerVersion
+from aiokafka.protocol import admin, commit, coordination, fetch, group, metadata, offset, produce, transaction
+from aiokafka.protocol.api import Request as RequestStruct  # noqa: F401 - for `requests`
+
+_OLDEST_SERVER: Final = (2, 4, 0)
+_PRODUCE: Final = 0  # an API key
+
+
+class Request:
+    """A request without a version. ``Request[Struct, ..]`` has these versions, the oldest first."""
+
+    structs: ClassVar[Sequence[Any]] = ()
+
+    def __class_getitem__(cls, structs: Any) -> type[Request]:
+        structs = structs if isinstance(structs, tuple | list) else (structs,)
+        return type(cls.__name__, (cls,), {"structs": structs, "API_KEY": structs[0].API_KEY})
+
+    def __init__(self, *fields: object) -> None:
+        self._fields = fields
+
+    def build(self, struct: Any) -> Any:
+        """Return the request in one version."""
+        return struct(*self._fields)
+
+    def prepare(self, versions: Mapping[int, tuple[int, int]]) -> Any:
+        """Return the request in the newest version that a node has. Raises what aiokafka 0.13 does."""
+        name, key = type(self).__name__, self.structs[0].API_KEY
+        if key not in versions:
+            raise IncompatibleBrokerVersion(f"the server has no {name}")
+        oldest, newest = versions[key]
+        for struct in reversed(self.structs):
+            if oldest <= struct.API_VERSION <= newest:
+                return self.build(struct)
+        raise NotImplementedError(f"aiokafka has none of the versions {oldest} to {newest} of {name}")
+
+
+def _request(structs: Sequence[Any], before: Sequence[object] = (), after: Sequence[object] = ()) -> type[Request]:
+    """Return a request whose fields are its arguments, with some fixed ones around them."""
+
+    def build(self: Request, struct: Any) -> Any:
+        return struct(*before, *self._fields, *after)
+
+    name = structs[0].__name__.partition("_")[0]
+    return type(name, (Request.__class_getitem__(structs),), {"build": build})
+
+
+CreateTopicsRequest = _request(admin.CreateTopicsRequest[1:4])
+DeleteGroupsRequest = _request(admin.DeleteGroupsRequest[:2])
+DeleteRecordsRequest = _request(admin.DeleteRecordsRequest[:2])
+DescribeConfigsRequest = _request(admin.DescribeConfigsRequest[1:3], after=[False])  # no synonyms
+DescribeGroupsRequest = _request(admin.DescribeGroupsRequest[:3])
+FetchRequest = _request([fetch.FetchRequest_v4], before=[-1])  # not from a replica
+FindCoordinatorRequest = _request([coordination.FindCoordinatorRequest_v1])
+InitProducerIdRequest = _request([transaction.InitProducerIdRequest_v0])
+LeaveGroupRequest = _request(group.LeaveGroupRequest[:2])
+ListGroupsRequest = _request(admin.ListGroupsRequest[:2])
+OffsetCommitRequest = _request(commit.OffsetCommitRequest[2:4])
+OffsetFetchRequest = _request(commit.OffsetFetchRequest[2:4])
+OffsetRequest = _request(offset.OffsetRequest[2:4])
+SaslAuthenticateRequest = _request(admin.SaslAuthenticateRequest[:2])
+SaslHandShakeRequest = _request(admin.SaslHandShakeRequest[:2])
+
+
+class MetadataRequest(Request[metadata.MetadataRequest[4:6]]):  # type: ignore[misc]
+    def __init__(self, topics: Sequence[str] | None, allow_auto_topic_creation: bool = True) -> None:
+        super().__init__(topics, allow_auto_topic_creation)
+
+
+class ProduceRequest(Request[produce.ProduceRequest[3:8]]):  # type: ignore[misc]
+    def __init__(self, transactional_id: str | None, required_acks: int, timeout: int, topics: object) -> None:
+        super().__init__(transactional_id, required_acks, timeout)
+        self._topics = topics  # `link` splits them
+
+    def build(self, struct: Any) -> Any:
+        return struct(*self._fields, self._topics)
+
+
+class Connection(AIOKafkaConnection):  # type: ignore[misc]
+    """A connection that asks its node for the versions, and also sends a `Request`."""
+
+    def __init__(self, *arguments: object, **options: object) -> None:
+        super().__init__(*arguments, version_hint=_OLDEST_SERVER, **options)
+
+    @property
+    def _versions(self) -> Mapping[int, tuple[int, int]]:
+        versions: Mapping[int, tuple[int, int]] = self._version_info._versions
+        return versions
+
+    def send(self, request: object, expect_response: bool = True) -> Any:
+        struct = request.prepare(self._versions) if isinstance(request, Request) else request
+        return super().send(struct, expect_response)
+
+
+def adapt(client: Any) -> None:
+    """Tell the client which versions it may use, and let its produce requests be split like ours."""
+    send = client.send
+
+    def send_adapted(node: int, request: Any, **options: object) -> object:
+        if request.API_KEY == _PRODUCE:
+            request = ProduceRequest(request.transactional_id, request.required_acks, request.timeout, request.topics)
+        return send(node, request, **options)
+
+    client._api_version, client.send = _OLDEST_SERVER, send_adapted
+
+
+def protocols_of(join: Any) -> list[tuple[str, bytes]]:
+    """See `requests`."""
+    join.group_protocols = protocols = list(join.group_protocols)
+    return protocols
+
+
+def without_creation(request: Any) -> object:
+    """See `requests`. The client would use version 1, which always creates topics."""
+    return metadata.MetadataRequest_v4(request.topics, False)
