@@ -88,7 +88,7 @@ def _row_types(name, hint):
 def _field(decode, body, name):
     try:
         row = decode(body)
-    except ValueError as error:
+    except (ValueError, msgspec.ValidationError) as error:
         return "declare it" if "columns=" in str(error) else "no value"
     value = row[name] if isinstance(row, dict) else getattr(row, name)
     return "NaN" if value != value else value
