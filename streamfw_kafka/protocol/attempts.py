@@ -219,7 +219,7 @@ def _packed(rows: Sequence[object]) -> str:
 def _unpacked(text: str, decoder: msgspec.json.Decoder[list[T]]) -> list[T]:
     try:
         return decoder.decode(inflated(text, 1000 * _ROOM))[:_MOST_NOTES]
-    except ValueError:  # absent, or not written by us
+    except (ValueError, msgspec.DecodeError):  # absent, or not written by us
         return []
 
 
