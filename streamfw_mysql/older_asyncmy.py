@@ -24,6 +24,7 @@ else:
 
 __all__ = ["connection_type", "has_ended"]
 
+_ONE_PACKET: Final = 2**24 - 1
 _IN_CLEAR_TEXT: Final = (b"mysql_clear_password", b"dialog")
 _ASKS_FOR_KEY: Final = (b"\x01", b"\x02")  # of sha256_password and caching_sha2_password
 
@@ -35,6 +36,11 @@ class _Before3(_Connection):  # type: ignore[misc]
         self._trusted = enable_cleartext_plugin or bool(options["unix_socket"])
         self._text_meta_cache: dict[object, object] = {}
 
+    def close(self) -> None:
+        if self._result is not None:
+            self._result.unbuffered_active = False  # or its finalizer tries to read the rest, and warns
+        super().close()
+
     async def _process_auth(self, plugin_name: bytes, auth_packet: object) -> object:
         if plugin_name in _IN_CLEAR_TEXT and not self._trusted:
             raise OperationalError(2059, "the server asks for the password in clear text")
@@ -43,7 +49,11 @@ class _Before3(_Connection):  # type: ignore[misc]
     def write_packet(self, payload: bytes) -> None:
         if not self.connected and not self._secure and payload in _ASKS_FOR_KEY:
             raise OperationalError(2061, "the server's public key cannot be verified")
-        super().write_packet(payload)
+        if len(payload) <= _ONE_PACKET:  # also the parts into which asyncmy has divided a statement
+            super().write_packet(payload)
+            return
+        for start in range(0, len(payload) + 1, _ONE_PACKET):  # a shorter packet ends it, which may be empty
+            super().write_packet(payload[start : start + _ONE_PACKET])
 
     async def _read_query_result(self, unbuffered: bool = False) -> None:
         try:
