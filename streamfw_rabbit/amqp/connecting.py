@@ -20,14 +20,14 @@ from streamfw_rabbit.errors import DRIVER_ERRORS, AccessRefused, Closed, closing
 from .connection import ServerConnection
 from .fast_channel import FastConnection, FastSocketFactory
 from .library_channel import LibraryConnection
-from .pamqp_3 import mend_negative_numbers
+from .pamqp_3 import mend_pamqp
 from .quiet_connection import QuietConnection
 from .renewal import keep_renewing
 from .transport import SocketFactory
 
 __all__ = ["ConnectionOptions", "connect"]
 
-mend_negative_numbers()
+mend_pamqp()
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
