@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 
 import asyncmy
 
+from streamfw.brokerkit.keepalive import keep_alive
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, UnknownRefusal
 
 from .errors import READ_ONLY, Lost, is_lost, number, translated
@@ -55,6 +56,11 @@ class Link:
         self._raw: Any = driver  # asyncmy has no public way to its transport and to further results
         self._timeout = timeout
         self.packet, self.used = 1 << 30, time.monotonic()
+
+    def keep_alive(self) -> None:
+        """Send TCP keepalive probes: a handler or a row lock can hold the connection idle for long."""
+        if not self.broken:
+            keep_alive(self._raw._transport)
 
     @property
     def broken(self) -> bool:

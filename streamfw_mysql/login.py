@@ -67,6 +67,7 @@ class Login:
             raise
         except Exception as error:  # asyncmy raises RuntimeError and others if the socket closes between two steps
             raise self._refused(error, doing) from error
+        link.keep_alive()
         try:
             version, link.packet, zone = (await link.run(_SESSION + variables, doing, s.connect_timeout))[-2].rows[0]
             self.in_utc = zone in ("UTC", "Etc/UTC", "+00:00")

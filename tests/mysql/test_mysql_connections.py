@@ -1,6 +1,7 @@
 """URLs, logins, the schema, and the limits of the server."""
 
 import asyncio
+import socket
 import ssl
 from dataclasses import replace
 
@@ -118,6 +119,14 @@ async def test_a_rotated_password_is_read_again(mysql_server, mysql, tmp_path):
 
 async def _refused(connection):
     return not (await connection.check()).ok and connection.locked_out()
+
+
+async def test_keepalive_reaches_the_socket(url):
+    link = await Login(parsed(url)).connect("")
+    own = link.driver._transport.get_extra_info("socket")
+    enabled = own.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+    link.abort()
+    assert enabled
 
 
 async def test_a_silent_server_ends_a_statement(mysql):
