@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
 from datetime import date, timedelta
 from pathlib import Path
 
@@ -18,9 +17,6 @@ TEAMS = (  # the packages of one team are installed together
     ("faststream[cli,kafka,rabbit,redis]", "celery[redis]", "django"),
     ("prefect",),
 )
-# The extra `kafka` of FastStream admits our oldest aiokafka from 0.6.6 on. So an older FastStream is checked without
-# that extra, and 0.6.6 with it.
-KAFKA_SINCE = (0, 6, 6)
 PYTHON = "3.13"  # Django 6 needs 3.12
 
 
@@ -39,16 +35,10 @@ def resolve(requirements: list[str], until: date | None = None) -> dict[str, str
     return dict(re.findall(r"^([\w.-]+)==(\S+)", ended.stdout, re.MULTILINE))
 
 
-def pins_of(team: tuple[str, ...], until: date | None) -> Iterator[list[str]]:
-    """Yield the team's requirements, pinned to the releases that it had on a day."""
+def pins_of(team: tuple[str, ...], until: date | None) -> list[str]:
+    """Return the team's requirements, pinned to the releases that it had on a day."""
     alone = resolve(list(team), until)
-    pins = [f"{one}=={alone[one.partition('[')[0]]}" for one in team]
-    faststream = alone.get("faststream")
-    if faststream is None or tuple(map(int, re.findall(r"\d+", faststream))) >= KAFKA_SINCE:
-        yield pins
-        return
-    yield [one.replace("kafka,", "") for one in pins]
-    yield [f"{team[0]}=={'.'.join(map(str, KAFKA_SINCE))}", *pins[1:]]
+    return [f"{one}=={alone[one.partition('[')[0]]}" for one in team]
 
 
 def fits(pins: list[str]) -> bool:
@@ -64,7 +54,7 @@ def fits(pins: list[str]) -> bool:
 
 def main() -> int:
     a_year_ago = date.today() - timedelta(days=365)
-    results = [fits(pins) for team in TEAMS for until in (None, a_year_ago) for pins in pins_of(team, until)]
+    results = [fits(pins_of(team, until)) for team in TEAMS for until in (None, a_year_ago)]
     return 0 if all(results) else 1
 
 
