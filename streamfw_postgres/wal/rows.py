@@ -107,7 +107,7 @@ class RowDecoder:
             if body.operation in ("insert", "snapshot") and (read := self._readers[relation]) is not None:
                 try:
                     return read(body.data)
-                except (ValueError, OverflowError, TypeError, IndexError, struct.error):
+                except (ValueError, msgspec.ValidationError, OverflowError, TypeError, IndexError, struct.error):
                     pass  # the slow path names the column
             return self._built(relation, body.images()[1])
         old, new = body.images()
