@@ -23,6 +23,7 @@ from streamfw_rabbit.amqp.channel import Properties
 from streamfw_rabbit.amqp.fast_channel import FastConnection, FastSocketFactory
 from streamfw_rabbit.amqp.supervisor import ConnectionOptions, ConnectionSupervisor
 from streamfw_rabbit.connection import RabbitConnection
+from streamfw_rabbit.consume.seats import Seats
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.settings import Settings
 
@@ -141,6 +142,7 @@ class _Connection(RabbitConnection):
         consumers = _Socket(deliveries)
         self.consuming, self.publishing = _Supervisor(consumers), _Supervisor(_Socket([]))
         self.publisher = RabbitPublisher(self.publishing, self.consuming, settings)
+        self._seats = Seats(self.consuming)
 
 
 class PreparedRabbit(RabbitBroker):
