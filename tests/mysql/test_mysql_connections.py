@@ -122,7 +122,7 @@ async def _refused(connection):
 
 
 async def test_keepalive_reaches_the_socket(url):
-    link = await Login(parsed(url)).connect("")
+    link = await Login(parsed(url)).connect("autocommit = 1")
     own = link.driver._transport.get_extra_info("socket")
     enabled = own.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
     link.abort()
