@@ -27,6 +27,7 @@ from streamfw_rabbit.stream.stream import Stream, has_notes, stream_mistakes
 from streamfw_rabbit.topology import declarations as topology
 from streamfw_rabbit.topology.queue import RabbitQueue
 from streamfw_rabbit.topology.server_versions import OLDEST, require
+from streamfw_rabbit.topology.upkeep import Upkeep
 
 from .private import AIORMQ
 from .settings import Declare, Settings, connection_options
@@ -50,6 +51,7 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
         self.publishing = ConnectionSupervisor(connection_options(settings, "publishing"))
         self.publisher = RabbitPublisher(self.publishing, self.consuming, settings)
         self._seats = Seats(self.consuming)
+        self._upkeep = Upkeep(self.consuming)
         self._sources: list[RabbitSource | StreamSource | ReplySource] = []
         self.closed = False
 
@@ -114,11 +116,13 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
         consuming = self._seats.free(channels, channel_max)
         source: RabbitSource | StreamSource
         if isinstance(subscription.source, Stream):
-            source = StreamSource(subscription, subscription.source, self.settings, consuming, self.publisher)
+            source = StreamSource(
+                subscription, subscription.source, self.settings, consuming, self.publisher, self._upkeep
+            )
         else:
             plan = topology.plan_of(subscription, self.settings)
             retries = topology.retries(subscription, self.settings)
-            source = RabbitSource(subscription, plan, self.settings, consuming, self.publisher, retries)
+            source = RabbitSource(subscription, plan, self.settings, consuming, self.publisher, self._upkeep, retries)
         self._seats.take(consuming, source, channels)
         return source
 
@@ -243,6 +247,7 @@ class RabbitConnection(Administration, Retrying, Discarding, Connection):
             return
         self.closed = True
         await asyncio.gather(*(source.close() for source in self._sources))
+        await self._upkeep.close()
         await self.publisher.close(asyncio.get_running_loop().time() + _CLOSE)
         await asyncio.gather(*(one.close() for one in self._seats.supervisors), self.publishing.close())
 

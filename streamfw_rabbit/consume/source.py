@@ -50,7 +50,7 @@ from streamfw_rabbit.errors import ChannelGone, Closed
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.settings import LEAST_LIMIT, Settings
 from streamfw_rabbit.topology.declarations import Plan, declare, declared, queue_ladder
-from streamfw_rabbit.topology.upkeep import Upkeep
+from streamfw_rabbit.topology.upkeep import Routes, Upkeep
 
 from .congestion import Congestion
 from .consumer import Window, may_be_ours, try_on_own_connection
@@ -84,6 +84,7 @@ class RabbitSource(Source):
         settings: Settings,
         consuming: ConnectionSupervisor,
         publishing: RabbitPublisher,
+        upkeep: Upkeep,
         retries: bool,
     ) -> None:
         self._subscription, self._plan, self._settings = subscription, plan, settings
@@ -112,7 +113,7 @@ class RabbitSource(Source):
         self._congestion = Congestion(
             subscription, plan, self._window, consuming, notebook, give_back=self._give_back, wake=self._wake
         )
-        self._upkeep = Upkeep(consuming, plan, lambda: self._live and not self._stopped)
+        self._upkeep, self._routes = upkeep, Routes(consuming, plan, self._arrivals)
         self._held: UnsettledDeliveries | None = None  # deliveries of the current channel
         self._live = False  # whether the server has confirmed the consumer
         self._suspect = False  # a connection ended, perhaps because of this queue
@@ -132,7 +133,13 @@ class RabbitSource(Source):
         """Open the source for the first time. The server must be reachable. Raises a `BrokerError`."""
         await self._open(await self._consuming.connected(self._settings.connect_timeout))
         self._look()
-        self._upkeep.start()
+        self._upkeep.add(self._routes)
+
+    def _arrivals(self) -> Hashable | None:
+        held = self._held
+        if held is None or not self._live or self._stopped:
+            return None
+        return held.channel_id, held.last_tag()
 
     async def reopen(self) -> None:
         """See `Source.reopen`. Waits for the server until the source is stopped."""
@@ -554,7 +561,7 @@ class RabbitSource(Source):
             self._adopting.cancel()
         if self._watching is not None:
             self._watching.cancel()
-        await self._upkeep.close()
+        await self._upkeep.remove(self._routes)
         if self._recovery is not None:
             await self._recovery.close()  # first, because the next process reads the notes when it gets the messages
         await self._leave()
@@ -595,7 +602,7 @@ class RabbitSource(Source):
             return Health(False, "closed")
         if not self._live:
             return Health(False, self._why, "away")
-        trouble = self._upkeep.problem
+        trouble = self._routes.problem
         if trouble is None and self._again is not None:
             trouble = self._again.trouble
         return Health(True) if trouble is None else Health(False, trouble, "blocked")

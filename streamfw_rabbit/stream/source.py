@@ -38,7 +38,7 @@ from streamfw_rabbit.consume.recovery import Recovery
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.settings import Settings
 from streamfw_rabbit.topology.declarations import group_queue, queue_ladder
-from streamfw_rabbit.topology.upkeep import Upkeep
+from streamfw_rabbit.topology.upkeep import Routes, Upkeep
 
 from .membership import GroupMembership
 from .stream import (
@@ -75,13 +75,14 @@ class StreamSource(Source):
         settings: Settings,
         consuming: ConnectionSupervisor,
         publishing: RabbitPublisher,
+        upkeep: Upkeep,
     ) -> None:
         self._subscription, self._settings, self._consuming = subscription, settings, consuming
         self._make = maker_of(subscription, stream)
         self._wake = Signal()
         self._readership = GroupMembership(subscription, stream, settings, consuming, self._wake)
         plan = stream_plan(subscription, stream, settings)
-        self._upkeep = Upkeep(consuming, plan, lambda: self._readership.reader is not None and not self._stopped)
+        self._upkeep, self._routes = upkeep, Routes(consuming, plan, self._arrivals)
         self._recovery: Recovery | None = None
         if has_notes(subscription, stream, settings):
             notebook = Notebook(queue_ladder(group_queue(stream.name, subscription.group)), consuming, publishing)
@@ -102,7 +103,13 @@ class StreamSource(Source):
             task = asyncio.create_task(keep(), name=f"streamfw rabbit {self._subscription.name} {keep.__name__}")
             task.add_done_callback(self._task_ended)
             self._tasks.append(task)
-        self._upkeep.start()
+        self._upkeep.add(self._routes)
+
+    def _arrivals(self) -> Hashable | None:
+        reading = self._readership.reading
+        if reading is None or self._readership.reader is None or self._stopped:
+            return None
+        return reading.mark.end
 
     def _task_ended(self, task: asyncio.Task[None]) -> None:
         if task.cancelled() or (error := task.exception()) is None:
@@ -297,7 +304,7 @@ class StreamSource(Source):
         await self.stop()
         self._closed = True
         await ended(self._tasks)
-        await self._upkeep.close()
+        await self._upkeep.remove(self._routes)
         if self._recovery is not None:
             if self._recovered is not None and self._recovered.live:
                 self._recovery.notebook.remove(_READS)
@@ -310,8 +317,8 @@ class StreamSource(Source):
             return Health(False, "closed")
         if self._failure is not None:
             return Health.of_error(self._failure)
-        if self._upkeep.problem is not None and self._readership.reader is not None:
-            return Health(False, self._upkeep.problem, "blocked")
+        if self._routes.problem is not None and self._readership.reader is not None:
+            return Health(False, self._routes.problem, "blocked")
         return self._readership.health()
 
     async def due_messages(self) -> Collection[Hashable]:

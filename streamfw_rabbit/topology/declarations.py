@@ -17,7 +17,7 @@ are stored as long as no group has subscribed to them.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final
 
@@ -40,8 +40,10 @@ __all__ = [
     "declare",
     "declare_kept",
     "declared",
+    "declares",
     "delays_of",
     "delete",
+    "exchanges_of",
     "group_queue",
     "has_exchange",
     "is_group_queue",
@@ -49,6 +51,7 @@ __all__ = [
     "is_missing",
     "ladders_of",
     "mark_of",
+    "missing_exchanges",
     "plain_mistakes",
     "plan_of",
     "queue_ladder",
@@ -212,10 +215,14 @@ def declared(plan: Plan) -> Iterator[None]:
     try:
         yield
     except NotFound as error:
-        ours = plan.declare == "declare" and any(f"{thing} in vhost" in str(error) for thing in _things(plan))
-        if not ours:
+        if not declares(plan, error):
             raise
         raise BrokerUnavailable(f"{error}: it was deleted after it was declared") from error
+
+
+def declares(plan: Plan, missing: NotFound) -> bool:
+    """Return whether `plan` declares the part that an error names."""
+    return plan.declare == "declare" and any(f"{thing} in vhost" in str(missing) for thing in _things(plan))
 
 
 def _things(plan: Plan) -> Iterator[str]:
@@ -315,19 +322,39 @@ async def _bind_on(channel: aiormq.Channel, plan: Plan) -> None:
 
 
 async def renew_routes(supervisor: ConnectionSupervisor, plan: Plan) -> None:
-    """Bind the queue and its dead letters again. With ``passive``, only look for the exchanges. Raises a `BrokerError`:
-    `NotFound` if a part is missing."""
-    async with supervisor.declarations(f"{plan.where}: checking the routes of queue {plan.queue!r}") as channel:
-        if plan.declare == "passive":
-            checked = [one.exchange.name for one in plan.bindings if one.exchange.declare != "off"]
-            for name in dict.fromkeys([plan.exchange, *checked]):
-                if name is not None and not name.startswith("amq."):
-                    await channel.exchange_declare(name, passive=True)
-            return
+    """Bind the queue and its dead letters again. Raises a `BrokerError`: `NotFound` if a part is missing."""
+    async with supervisor.declarations(f"{plan.where}: binding queue {plan.queue!r} again") as channel:
         await _bind_on(channel, plan)
         if plan.dead_letter is not None and not plan.dead_letter_on_demand:
             await channel.queue_bind(plan.dead_letter, f"{plan.dead_letter}{_KEPT}")
-            await channel.exchange_declare(plan.dead_letter, passive=True)
+
+
+def exchanges_of(plan: Plan) -> list[str]:
+    """Return the exchanges that the plan declares or looks for, without those of retry queues."""
+    names = [plan.exchange, *(one.exchange.name for one in plan.bindings if one.exchange.declare != "off")]
+    if plan.declare == "declare" and plan.dead_letter is not None and not plan.dead_letter_on_demand:
+        names += [plan.dead_letter, f"{plan.dead_letter}{_KEPT}"]
+    return [name for name in names if name is not None and not name.startswith("amq.")]
+
+
+async def missing_exchanges(supervisor: ConnectionSupervisor, names: Iterable[str]) -> dict[str, NotFound]:
+    """Return which of these exchanges are missing, as far as the user may know. Writes nothing. Raises a
+    `BrokerError`."""
+    left = list(dict.fromkeys(names))
+    missing = {}
+    while left:  # a refusal closes the channel
+        name = None
+        try:
+            async with supervisor.declarations("checking the subscribers' exchanges") as channel:
+                while left:
+                    name = left.pop()
+                    await channel.exchange_declare(name, passive=True)
+        except (NotFound, AccessRefused) as error:
+            if name is None:
+                raise
+            if isinstance(error, NotFound):
+                missing[name] = error
+    return missing
 
 
 def _ladders_to(plan: Plan) -> Sequence[Ladder]:

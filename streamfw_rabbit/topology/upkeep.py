@@ -1,89 +1,191 @@
 """Restores the exchanges and bindings of running subscribers.
 
-The server tells a consumer when its queue is deleted, but not when an exchange or a binding is. AMQP cannot list
-bindings. So each queue is bound again now and then, which changes nothing if the binding exists, and fails if the
-exchange is missing. Then everything is declared again. What streamfw may not declare is only looked for.
+The server tells a consumer when its queue is deleted, but not when an exchange or a binding is. A missing exchange is
+found by a passive declaration, which writes nothing. But AMQP cannot list bindings, and a publisher may declare the
+exchange again at once. So a queue whose subscriber gets no messages is bound again, which changes nothing if the
+binding exists.
+
+A cluster without a majority answers a write to its metadata by closing the connection (541). So the writes have a
+connection of their own, which lasts for one round.
 """
 
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import logging
-from collections.abc import Callable
+import math
+import random
+import time
+from collections.abc import Callable, Hashable, Mapping
 from contextlib import suppress
 from typing import Final
 
 from streamfw.brokerkit import ended
 from streamfw.brokerkit.trouble import Trouble
-from streamfw.errors import BrokerError, BrokerRefused
+from streamfw.errors import BrokerError
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import NotFound, TopologyMismatch
 
-from .declarations import Plan, declare, ladders_of, renew_routes
+from .declarations import Plan, declare, declares, exchanges_of, ladders_of, missing_exchanges, renew_routes
 
-__all__ = ["Upkeep"]
+__all__ = ["Routes", "Upkeep"]
 
 log = logging.getLogger("streamfw.rabbit")
 
-EVERY: Final = 10.0  # seconds between two checks
+EVERY: Final = 10.0  # seconds between two rounds, at most
+_RARELY: Final = 6  # a queue that stays idle is bound again in one of so many rounds
+_SAY_AGAIN: Final = 300.0  # seconds
+_IDLE: Final = "%s gets no messages, so queue %r is bound again until it does, which undoes an unbind by hand"
 
 
-class Upkeep:
-    """Checks the routes of one subscription. `consumes` says whether its queue is in use, and so exists."""
+class Routes:
+    """The routes to one subscription. `arrivals` returns a value that changes with each message, or None while the
+    queue is not in use, and so may not exist."""
 
-    def __init__(self, supervisor: ConnectionSupervisor, plan: Plan, consumes: Callable[[], bool]) -> None:
-        self._supervisor, self._plan, self._consumes = supervisor, plan, consumes
+    def __init__(self, consuming: ConnectionSupervisor, plan: Plan, arrivals: Callable[[], Hashable | None]) -> None:
+        self.plan = plan
+        self._consuming, self._arrivals = consuming, arrivals
         self._trouble = Trouble(log, f"finding the exchanges of queue {plan.queue!r}")
-        self._task: asyncio.Task[None] | None = None
+        self._seen: Hashable | None = None
+        self._idle_rounds = 0
+        self._said = -math.inf
+        self._missing: NotFound | None = None  # since then, the queue was not bound
+        self._mending: asyncio.Task[None] | None = None
 
     @property
     def problem(self) -> str | None:
-        """The reason while something is missing that cannot be restored."""
+        """The reason while something is missing."""
         return self._trouble.text
 
-    def start(self) -> None:
-        """Begin to check, after the plan was declared."""
-        plan = self._plan
-        has_routes = plan.exchange is not None or plan.bindings or plan.dead_letter is not None
-        if has_routes and plan.declare != "off":
-            self._task = asyncio.create_task(self._keep_checking(), name=f"streamfw rabbit {plan.queue} upkeep")
+    def is_due(self, missing: Mapping[str, NotFound], rare_round: bool) -> bool:
+        """Note what a round has found. Return whether to call `mend`."""
+        seen, self._seen = self._seen, self._arrivals()
+        if self._seen is None:
+            return False
+        self._idle_rounds = self._idle_rounds + 1 if seen in (None, self._seen) else 0
+        for name in exchanges_of(self.plan):
+            if name in missing:
+                self._missing = missing[name]
+                self._trouble.failed(self._missing)
+                return declares(self.plan, self._missing)
+        if self.plan.declare == "passive":
+            self._trouble.worked()
+            return False
+        return self._missing is not None or self._idle_rounds == 1 or (self._idle_rounds > 1 and rare_round)
+
+    async def mend(self, spare: ConnectionSupervisor) -> None:
+        """Bind the queue again, and declare what is missing. `close` ends that."""
+        if self._arrivals() is None:
+            return
+        self._mending = asyncio.create_task(self._mend(spare), name=f"streamfw rabbit {self.plan.queue} upkeep")
+        await asyncio.wait({self._mending})
 
     async def close(self) -> None:
-        """End the checks."""
+        """Wait until nothing is declared any more. `arrivals` must return None by now."""
+        if self._mending is not None:
+            await ended((self._mending,))
+
+    async def _mend(self, spare: ConnectionSupervisor) -> None:
+        try:
+            await self._bind(await self._writer(spare))
+        except BrokerError as error:
+            if self._missing is None:
+                log.debug("%s", error)
+            else:
+                self._trouble.failed(f"{self._missing}; restoring it: {error}")
+            return
+        if self._missing is not None:
+            log.warning("%s; it was deleted, and is now declared and bound again", self._missing)
+            self._missing = None
+            self._trouble.worked()
+        elif self._idle_rounds == 1 and time.monotonic() - self._said >= _SAY_AGAIN:
+            self._said = time.monotonic()
+            log.info(_IDLE, self.plan.where, self.plan.queue)
+
+    async def _writer(self, spare: ConnectionSupervisor) -> ConnectionSupervisor:
+        """Only its own connection may bind an exclusive queue. So the spare one first shows that writes succeed."""
+        if not self.plan.source.exclusive:
+            return spare
+        async with spare.declarations(f"{self.plan.where}: trying a declaration") as channel:
+            await channel.queue_declare("", exclusive=True)
+        return self._consuming
+
+    async def _bind(self, writer: ConnectionSupervisor) -> None:
+        if self._missing is None:
+            try:
+                await renew_routes(writer, self.plan)
+                return
+            except NotFound as error:
+                if f"no queue '{self.plan.queue}'" in str(error):  # the source notices that by itself
+                    raise
+                self._missing = error
+        connection = await writer.connected(writer.options.timeout)
+        with suppress(TopologyMismatch):  # somebody has declared it in another way, which may work as well
+            await declare(writer, self.plan, connection.server_version)
+        await renew_routes(writer, self.plan)
+        for ladder in ladders_of(self.plan):  # delayed messages wait for the exchange
+            with suppress(TopologyMismatch):  # another program's exchange has no delayed messages
+                await ladder.bind_again(writer)
+
+
+class Upkeep:
+    """Checks the routes of all subscriptions of one broker connection, in rounds."""
+
+    def __init__(self, consuming: ConnectionSupervisor) -> None:
+        self._consuming, options = consuming, consuming.options
+        self._options = dataclasses.replace(options, name=f"{options.name} upkeep", transport="aiormq")
+        self._all: list[Routes] = []
+        self._trouble = Trouble(log, "connecting to bind idle queues again")
+        self._task: asyncio.Task[None] | None = None
+
+    def add(self, routes: Routes) -> None:
+        """Begin to check these, after their plan was declared."""
+        plan = routes.plan
+        has_routes = plan.exchange is not None or plan.bindings or plan.dead_letter is not None
+        if not has_routes or plan.declare == "off":
+            return
+        self._all.append(routes)
+        if self._task is None:
+            self._task = asyncio.create_task(self._keep_checking(), name="streamfw rabbit upkeep")
+
+    async def remove(self, routes: Routes) -> None:
+        """End their checks."""
+        if routes in self._all:
+            self._all.remove(routes)
+        await routes.close()
+
+    async def close(self) -> None:
+        """End all checks."""
         if self._task is not None:
             await ended((self._task,))
 
     async def _keep_checking(self) -> None:
+        rounds = 0
         while True:
-            await asyncio.sleep(EVERY)
-            if not self._consumes():
-                continue
+            await asyncio.sleep(EVERY * random.uniform(0.8, 1))  # so that replicas drift apart
+            rounds += 1
+            watched = list(self._all)
+            names = [name for routes in watched for name in exchanges_of(routes.plan)]
             try:
-                await self._check()
-            except NotFound as error:
-                self._trouble.failed(error)
-            except BrokerError as error:  # an outage or a missing right says nothing about the routes
+                missing = await missing_exchanges(self._consuming, names)
+            except BrokerError as error:  # an outage says nothing about the routes
                 log.debug("%s", error)
-            else:
-                self._trouble.worked()
+                continue
+            due = [routes for routes in watched if routes.is_due(missing, rounds % _RARELY == 0)]
+            if due:
+                await self._mend(due)
 
-    async def _check(self) -> None:
+    async def _mend(self, due: list[Routes]) -> None:
+        spare = ConnectionSupervisor(self._options)
+        spare.start()
         try:
-            await renew_routes(self._supervisor, self._plan)
-        except NotFound as error:
-            if self._plan.declare != "declare":
-                raise
-            if f"no queue '{self._plan.queue}'" in str(error):  # the source notices that by itself
-                return
-            try:
-                await self._restore()
-            except BrokerRefused as refusal:
-                raise NotFound(f"a part is missing, and cannot be declared: {refusal}") from error
-            log.warning("%s; it was deleted, and is now declared again", error)
-
-    async def _restore(self) -> None:
-        connection = await self._supervisor.connected(self._supervisor.options.timeout)
-        await declare(self._supervisor, self._plan, connection.server_version)
-        for ladder in ladders_of(self._plan):  # delayed messages wait for the exchange
-            with suppress(TopologyMismatch):  # another program's exchange has no delayed messages
-                await ladder.bind_again(self._supervisor)
+            for routes in due:
+                await spare.connected(self._options.timeout)
+                await routes.mend(spare)
+        except BrokerError as error:
+            self._trouble.failed(error)
+        else:
+            self._trouble.worked()
+        finally:
+            await spare.close()

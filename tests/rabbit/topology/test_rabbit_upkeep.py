@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import logging
+
 import pytest
 
 from streamfw_rabbit import Exchange, MemoryOffsets, RabbitQueue, Stream
+from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.topology import upkeep
+from streamfw_rabbit.topology.declarations import Plan, missing_exchanges, renew_routes
 from tests.helpers import eventually
 from tests.rabbit.rabbit_broker_kit import Raw, connected, member, outgoing, send
 from tests.services.rabbit import Rabbit
@@ -23,12 +27,13 @@ def often(monkeypatch: pytest.MonkeyPatch) -> None:
     [
         ("orders", None, "orders.shop", ""),
         ("mail", RabbitQueue("mail", exchange=EVENTS, bind=["#"]), "mail", "#"),
+        ("own", RabbitQueue("own", type="classic", exclusive=True, exchange=EVENTS, bind=["#"]), None, "#"),
         ("audit", Stream("audit", exchange=EVENTS, bind=["#"], offset="first", store=MemoryOffsets()), "audit", "#"),
     ],
-    ids=["name", "queue", "stream"],
+    ids=["name", "queue", "exclusive", "stream"],
 )
 async def test_what_was_declared_comes_back(
-    rabbit: Rabbit, other: Raw, name: str, source: object, queue: str, key: str
+    rabbit: Rabbit, other: Raw, name: str, source: object, queue: str | None, key: str
 ) -> None:
     async with connected(rabbit) as connection, member(connection, name, source=source, dead_letter="dead") as one:
 
@@ -39,9 +44,10 @@ async def test_what_was_declared_comes_back(
             await eventually(routed)
 
         channel = await other.channel()
-        await channel.queue_unbind(queue, "orders", key)
-        await arrives("orders")
-        await one.acknowledge(await one.take(1))
+        if queue is not None:
+            await channel.queue_unbind(queue, "orders", key)
+            await arrives("orders")
+            await one.acknowledge(await one.take(1))
         await channel.exchange_delete("orders")
         await arrives("orders")
         await one.acknowledge(await one.take(1))
@@ -66,3 +72,42 @@ async def test_health_names_an_exchange_that_may_not_be_declared(rabbit: Rabbit,
         assert "no exchange 'orders'" in one.source.health().detail
         await channel.exchange_declare("orders", exchange_type="topic")
         await eventually(lambda: one.source.health().ok)
+
+
+async def test_only_an_idle_queue_is_bound_again_and_on_another_connection(
+    rabbit: Rabbit, other: Raw, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "streamfw.rabbit")
+    writes: list[ConnectionSupervisor] = []
+    counts: list[int] = []  # of the writes, in each round with a message
+
+    async def look(supervisor: ConnectionSupervisor, names: list[str]) -> object:
+        if len(counts) < 10:
+            await send(connection, outgoing("orders"))
+            await one.acknowledge(await one.take(1))
+            counts.append(len(writes))
+        return await missing_exchanges(supervisor, names)
+
+    async def renew(supervisor: ConnectionSupervisor, plan: Plan) -> None:
+        writes.append(supervisor)
+        if len(writes) == 2:  # like a cluster without a majority
+            await (await supervisor.connected(60)).close()
+        await renew_routes(supervisor, plan)
+
+    async def routed() -> bool:
+        return await send(connection, outgoing("orders")) == [None]
+
+    source = RabbitQueue("mail", exchange=EVENTS, bind=["#"])
+    async with connected(rabbit) as connection, member(connection, "mail", source=source) as one:
+        monkeypatch.setattr(upkeep, "missing_exchanges", look)
+        monkeypatch.setattr(upkeep, "renew_routes", renew)
+        await eventually(lambda: len(counts) == 10)
+        assert len(set(counts[1:])) == 1
+        channel = await other.channel()
+        await channel.exchange_delete("orders")
+        await channel.exchange_declare("orders", exchange_type="topic", durable=True)
+        await eventually(lambda: len(writes) > 2)
+        await eventually(routed)
+        await one.acknowledge(await one.take(1))
+        assert (connection.consuming.connects, connection.publishing.connects) == (1, 1)
+        assert "queue 'mail' is bound again" in caplog.text
