@@ -16,8 +16,12 @@ import inspect
 import logging
 import sys
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from functools import cached_property
 from importlib import import_module
+from importlib.machinery import SourceFileLoader
+from types import CodeType
+from typing import Any
 
 from streamfw.errors import BrokerRefused
 
@@ -33,7 +37,8 @@ class PrivateParts:
     - `lost`: a sentence that says what happens without them.
     - `names`: for each ``"module"`` or ``"module:Class"``, its names, divided by spaces. ``a|b`` means either of them.
       A class also has the attributes that its methods assign. A compiled class hides those, so ``"module:Class()"``
-      examines an instance. A function has the names that its code mentions.
+      examines an instance. A function has the names that its code mentions. Whatever another package has replaced
+      counts as complete.
     """
 
     def __init__(self, library: str, works: str, lost: str, names: Mapping[str, str]) -> None:
@@ -72,15 +77,21 @@ class PrivateParts:
 
 def _missing(owner: str, names: list[str]) -> Iterator[str]:
     module, _, path = owner.partition(":")
+    package = module.partition(".")[0]
     try:
         found: object = import_module(module)
         for part in filter(None, path.removesuffix("()").split(".")):
             found = getattr(found, part)
+            if package not in [home.partition(".")[0] for home, _ in _definitions(found)]:
+                return  # a tracer or a test has replaced it, which tells nothing about the library
         if path.endswith("()") and callable(found):
             found = found()
-    except (ImportError, AttributeError, TypeError) as error:
-        if not isinstance(error, ModuleNotFoundError) or error.name != module.partition(".")[0]:
+    except (ImportError, AttributeError) as error:
+        if not isinstance(error, ModuleNotFoundError) or error.name != package:
             yield f"{module}.{path}".removesuffix("()").removesuffix(".")
+        return
+    except Exception:
+        log.debug("%s cannot be examined", owner, exc_info=True)  # a wrapper may expect arguments
         return
     label = type(found).__name__ if path.endswith("()") else path or module
     for name in names:
@@ -88,22 +99,56 @@ def _missing(owner: str, names: list[str]) -> Iterator[str]:
             yield f"{label}.{name.partition('|')[0]}"
 
 
+def _definitions(owner: object) -> list[tuple[str, str]]:
+    """Return the module and the name of a function, or of a class and its bases."""
+    if isinstance(owner, type):
+        return [(kind.__module__, kind.__name__) for kind in owner.__mro__]
+    function = inspect.unwrap(owner) if callable(owner) else owner
+    if inspect.isfunction(function) or inspect.ismethod(function):
+        return [(getattr(function, "__globals__", {}).get("__name__", ""), function.__name__)]
+    return []
+
+
 def _has(owner: object, name: str) -> bool:
     if hasattr(owner, name) or name in getattr(owner, "__dataclass_fields__", ()):
         return True
-    if inspect.isfunction(owner) or inspect.ismethod(owner):
-        code = inspect.unwrap(owner).__code__
-        return name in (*code.co_names, *code.co_cellvars, *code.co_consts)
-    if not isinstance(owner, type):
-        return False
-    return any(_assigns(member, name) for kind in owner.__mro__ for member in list(vars(kind).values()))
+    if isinstance(owner, type):
+        return any(_assigns(code, name) for code in _code_of(owner))
+    return any(name in (*code.co_names, *code.co_cellvars, *code.co_consts) for code in _code_of(owner))
 
 
-def _assigns(member: object, name: str) -> bool:
-    if not inspect.isfunction(member):
-        return False
-    code = getattr(inspect.unwrap(member), "__code__", None)
-    if code is None or name not in code.co_names:
+def _code_of(owner: object) -> Iterator[CodeType]:
+    """Yield the code of a function, or of the methods of a class: first as it is, and then as its file has it. A
+    wrapper may hide the original."""
+    members = [one for kind in owner.__mro__ for one in vars(kind).values()] if isinstance(owner, type) else [owner]
+    for function in filter(inspect.isroutine, members):
+        if isinstance(code := getattr(inspect.unwrap(function), "__code__", None), CodeType):
+            yield code
+    for module, name in _definitions(owner):
+        for code in _within(_as_in_file(module)):
+            if code.co_name == name:
+                yield from _within(code)
+
+
+def _as_in_file(module: str) -> CodeType | None:
+    loader: Any = getattr(sys.modules.get(module), "__loader__", None)
+    with suppress(AttributeError, ImportError, OSError):  # an import hook may have put its own loader there
+        code: CodeType | None = loader.get_code(module)
+        return code
+    with suppress(AttributeError, KeyError, OSError, SyntaxError, TypeError, ValueError):
+        return SourceFileLoader(module, inspect.getfile(sys.modules[module])).get_code(module)
+    return None
+
+
+def _within(code: object) -> Iterator[CodeType]:
+    if isinstance(code, CodeType):
+        yield code
+        for constant in code.co_consts:
+            yield from _within(constant)
+
+
+def _assigns(code: CodeType, name: str) -> bool:
+    if name not in code.co_names:
         return False
     return any(step.opname == "STORE_ATTR" and step.argval == name for step in dis.get_instructions(code))
 

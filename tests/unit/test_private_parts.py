@@ -1,15 +1,17 @@
 """The private names of libraries: each is listed in one place, and its absence is told at the start."""
 
+import argparse
 import ast
 import os
 import re
 import shutil
 import subprocess
 import sys
-from functools import cache
+from functools import cache, partial
 from importlib import import_module
 from importlib.metadata import version
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -118,6 +120,34 @@ def test_a_missing_name_is_refused_or_told_once(caplog):
         parts.require()
     assert (parts.warn(), parts.warn()) == (False, False)
     assert caplog.messages == [parts.problem]
+
+
+def wrapped(function):
+    return lambda *args, **more: function(*args, **more)
+
+
+@pytest.mark.parametrize("hide", [wrapped, partial, mock.create_autospec, lambda function: mock.Mock()])
+def test_a_wrapper_hides_no_name(monkeypatch, hide):
+    monkeypatch.setattr(Base, "__init__", hide(Base.__init__))
+    monkeypatch.setattr(Derived, "_method", hide(Derived._method))
+    parts = PrivateParts("pytest", "1.0", "", {f"{__name__}:Derived": "_assigned _gone"})
+    assert "lacks Derived._gone, so" in parts.problem
+
+
+@pytest.mark.parametrize("stand_in", [wrapped, partial, mock.create_autospec, lambda kind: Base])
+def test_what_a_test_has_replaced_is_no_problem(monkeypatch, stand_in):
+    names = {"argparse:Action": "dest", "argparse:FileType()": "_mode", "argparse:_copy_items": "copy"}
+    for name in ("Action", "FileType", "_copy_items"):
+        monkeypatch.setattr(argparse, name, stand_in(getattr(argparse, name)))
+    problem = PrivateParts("argparse", "1.0", "", names).problem
+    monkeypatch.undo()
+    assert problem is None
+
+
+async def test_each_owner_is_examined():
+    for parts in tables():
+        for owner in parts.names:
+            assert "_absent" in PrivateParts("pytest", "1.0", "", {owner: "_absent"}).problem, owner
 
 
 def test_a_library_that_is_not_used_is_no_problem():
