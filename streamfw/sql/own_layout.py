@@ -36,6 +36,7 @@ class OwnLayout(Layout):
     ) -> None:
         super().__init__(dialect, table, sql, columns, table.name)
         self.facts = facts
+        self.decoder: RowBodies | None = None
         self.body: Mapping[str, Wanted] = dict.fromkeys(columns, ANY)
         self._new = new_values(table, facts)
         lease = {role: one for role, one in fresh_values(table, facts).items() if role in ("leased_until", "token")}
@@ -74,7 +75,7 @@ class OwnLayout(Layout):
             names = list((await session.named(sql))[0])
         taken, mistakes = body_columns(self.table, names, decoder)
         self.body = {name: decoder.wanted(name) if decoder else ANY for name in taken}
-        self.order = self.order_for(ordered)
+        self.order, self.decoder = self.order_for(ordered), decoder
         return mistakes
 
     def blame(self, error: Exception) -> str | None:

@@ -29,6 +29,7 @@ from streamfw.tables.rows import (
     attempts_after,
     recoveries,
 )
+from streamfw.tables.rules import check_lost_columns
 
 from .database import SECOND, Record, Session, slots
 from .layout import Layout
@@ -161,6 +162,7 @@ class OwnRows(SqlRows):
             new = await (self._database.read(old.read_again) if session is None else old.read_again(session))
             if (new.facts, new.body) == (old.facts, old.body):
                 raise
+        check_lost_columns(new.table, self.layout.body.keys() - new.body.keys(), new.decoder, self._database.log)
         self.layout, self._selected = new, selected(new)
         return await action()
 

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.option_errors import near
+from streamfw.errors import BrokerRefused
 
 from .decoding import RowBodies
 from .facts import ColumnFacts, TableFacts
@@ -16,6 +17,7 @@ from .options import TIMES, WRITTEN, QueueTable
 __all__ = [
     "Reading",
     "body_columns",
+    "check_lost_columns",
     "column_mistakes",
     "forbidden_deletions",
     "growing_ids",
@@ -204,6 +206,21 @@ def body_columns(table: QueueTable, names: Sequence[str], decoder: object) -> tu
         taken, mistakes = [name for name in taken if decoder.takes(name)], decoder.mistakes(names)
     repeated = [name for name in taken if names.count(name) > 1]
     return taken, mistakes + [f"query= returns several columns {name!r}: rename one" for name in repeated]
+
+
+def check_lost_columns(table: QueueTable, lost: Collection[str], decoder: object, log: Logger) -> None:
+    """Tell that a migration has taken these columns from the body. Raises `BrokerRefused` if a field of the handler
+    names one: its default would stand in for values that may only have moved."""
+    fields = decoder.fields if isinstance(decoder, RowBodies) else {}
+    if named := [repr(name) for name in sorted(lost) if name in fields]:
+        raise BrokerRefused(
+            f"table {table.table!r} has lost the column {', '.join(named)}, which its handler's type names: restore "
+            "it, or adapt the type and start the app again"
+        )
+    if lost:
+        names = ", ".join(map(repr, sorted(lost)))
+        text = "table %r has lost the column %s: its handler gets rows without it. If it returns, start the app again"
+        log.warning(text, table.table, names)
 
 
 def index_columns(table: QueueTable, ordered: bool, fixed: Sequence[str | None] = ()) -> list[str]:

@@ -17,7 +17,7 @@ from streamfw.errors import BrokerRefused
 from streamfw.outcome import DeadLetter
 from streamfw.tables import QueueTable
 from streamfw.tables.rows import TableRow
-from streamfw.tables.rules import body_columns, warn_of_index
+from streamfw.tables.rules import body_columns, check_lost_columns, warn_of_index
 from streamfw.tables.source import RowSource
 from streamfw_postgres.advisory.locks import AdvisoryLocks
 from streamfw_postgres.consume.host import Host
@@ -87,7 +87,9 @@ class OwnTables:
         async def read_columns() -> Mapping[str, str]:
             changed = await self.shape(table)
             check_subscriber(table, changed, subscription)
-            return await self._columns(reading, TableSql(table, changed), decoder)
+            found = await self._columns(reading, TableSql(table, changed), decoder)
+            check_lost_columns(table, own.claims.columns.keys() - found.keys(), decoder, log)
+            return found
 
         lease, schema = term_of(table.lease or host.settings.lease), host.settings.schema
         own = OwnRows(

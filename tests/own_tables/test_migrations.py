@@ -16,7 +16,7 @@ class Note(msgspec.Struct):
 
 
 @pytest.mark.parametrize(("kind", "transactional"), [(Note, False), (dict, True)])
-async def test_columns_that_nothing_names_may_change(db, form, kind, transactional):
+async def test_columns_that_nothing_names_may_change(db, form, kind, transactional, caplog):
     await db.sql(TABLE)
     seen = []
 
@@ -29,6 +29,29 @@ async def test_columns_that_nothing_names_may_change(db, form, kind, transaction
             await db.sql(f"alter table t {step}", f"insert into t (note) values ('{number}')")
             await db.has(0, "t")
     assert seen == ["0", "1", "2", "3"]
+    assert any("has lost the column 'a'" in text for text in caplog.messages) is (kind is dict)
+
+
+class Payment(msgspec.Struct):
+    a: int = 0
+
+
+async def test_a_default_does_not_stand_in_for_a_renamed_column(db, form):
+    await db.sql(TABLE)
+    seen = []
+
+    @subscriber(bare(form))
+    async def handle(row: Payment):
+        seen.append(row)
+
+    async def migrate():
+        async with db.running(handle):
+            await db.sql("alter table t rename column a to e", "insert into t (e) values (1)")
+            await db.has(0, "t")
+
+    with pytest.raises(BrokerRefused, match="has lost the column 'a', which its handler's type names"):
+        await migrate()
+    assert (seen, await db.count("t")) == ([], 1)
 
 
 async def test_a_dropped_role_is_named(db):
