@@ -11,7 +11,7 @@ from streamfw.message import Outgoing
 from streamfw.orm.drivers import needs_transaction, no_transaction
 from streamfw.outcome import Outcome
 from streamfw.sql.connection import SqlConnection, check_format
-from streamfw.sql.database import Session, Work
+from streamfw.sql.database import Record, Session, Work
 from streamfw.sql.inserts import Inserts
 from streamfw.sql.jobs import SqlRecords
 from streamfw.store.caller_unit import CallerUnit, Committed
@@ -25,9 +25,9 @@ from .drivers import mysql_callers, send_on
 from .errors import number
 from .queues import PacketQueues
 from .schema import migrated
-from .session import NOW, MySqlSession
+from .session import NOW, MySqlSession, checks_snapshots
 from .settings import Settings
-from .transaction import FROM_OURS, IDENTITY, TO_OURS
+from .transaction import IDENTITY, around_ours
 
 __all__ = ["CallerTransaction"]
 
@@ -35,8 +35,14 @@ T = TypeVar("T")
 # Whether the session's variables would disturb the statements for the standard tables.
 _UNUSUAL: Final = """find_in_set('ORACLE', @@sql_mode) or find_in_set('EMPTY_STRING_IS_NULL', @@sql_mode)
   or @@sql_safe_updates or @@sql_select_limit < 1e9 or coalesce(@@character_set_results, 'utf8mb4') <> 'utf8mb4'"""
-_FACTS: Final = f"select {IDENTITY}, {NOW}, @@version, @@autocommit, @@max_allowed_packet, {_UNUSUAL} limit 1"
+_FACTS: Final = f"select {IDENTITY}, @@version, {NOW}, @@autocommit, @@max_allowed_packet, {_UNUSUAL}"
+# That of the session and the global one. Some later releases than this first one lack them too.
+_SWITCHES: Final = (
+    "0 /*M!100618 + @@session.innodb_snapshot_isolation */, 0 /*M!100618 + @@global.innodb_snapshot_isolation */"
+)
 _NO_TABLE: Final = 1146
+_NO_VARIABLE: Final = 1193
+_without_switch: set[str] = set()  # addresses of brokers
 
 
 class CallerTransaction(CallerUnit):
@@ -74,26 +80,44 @@ class CallerTransaction(CallerUnit):
         for caller in self._callers:
             driver = await caller.driver()
             session = MySqlSession(partial(send_on, driver))
-            ((identity, now, version, autocommit, packet, unusual),) = await session.rows(_FACTS)
+            identity, _, now, autocommit, packet, unusual, snapshots, by_default = await self._facts(session)
             session.note_time(now)
-            session.note_lent(version.decode() if isinstance(version, bytes) else version)
             if identity in self._accepted or await self._is_ours(session, identity):
                 if autocommit and needs_transaction():
                     await session.flush("do 0")  # an error may have ended the transaction, and brings no status
                     if not getattr(driver, "server_status", 0) & 1:
                         raise no_transaction()
-                if switches := bool(unusual) or own_tables:
-                    await session.flush(TO_OURS)
+                to_ours, from_ours = around_ours(bool(snapshots))
+                if switches := bool(unusual or own_tables or (snapshots and not by_default)):
+                    await session.flush(to_ours)
+                elif snapshots:
+                    session.ignore_snapshot()  # saves both round trips
                 try:
                     result = await work(session, packet)
                     await session.flush()
                 finally:
-                    await session.flush(*[FROM_OURS] * switches)
+                    await session.flush(*[from_ours] * switches)
                 return result
         raise ValueError(
             f"using=: this transaction is in another database than {self._settings.address}: name the transaction's "
             "broker with broker=, or send the message on from there with App(outbox=)"
         )
+
+    async def _facts(self, session: MySqlSession) -> Record:
+        """Return `_FACTS` and `_SWITCHES`. That takes one statement, unless the server's release is a surprise."""
+        address = self._settings.address
+        if address not in _without_switch:
+            try:
+                return (await session.rows(f"{_FACTS}, {_SWITCHES} limit 1"))[0]
+            except Exception as error:
+                if number(error) != _NO_VARIABLE:
+                    raise
+        (facts,) = await session.rows(f"{_FACTS}, 0, 0 limit 1")
+        if not checks_snapshots(facts[1].decode() if isinstance(facts[1], bytes) else facts[1]):
+            _without_switch.add(address)
+            return facts
+        _without_switch.discard(address)
+        return (await session.rows(f"{_FACTS}, {_SWITCHES} limit 1"))[0]
 
     async def _is_ours(self, session: MySqlSession, identity: str) -> bool:
         """If the broker cannot be asked, an only connection to a database of its name is trusted."""

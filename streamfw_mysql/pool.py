@@ -24,7 +24,7 @@ class Pool:
 
     def __init__(self, login: Login, size: int, idle: int, variables: str) -> None:
         self.idle, self._variables = idle, f"wait_timeout = {idle}, {variables}"
-        self.login, self._room = login, asyncio.Semaphore(size)
+        self._login, self._room = login, asyncio.Semaphore(size)
         self._idle: list[Link] = []
         self._taken: set[Link] = set()
         self._closed = False
@@ -33,7 +33,7 @@ class Pool:
         """Wait for a connection, which has to be given back. Raises `BrokerError`."""
         await self._room.acquire()
         try:
-            link = self._reusable() or await self.login.connect(self._variables)
+            link = self._reusable() or await self._login.connect(self._variables)
             if self._closed:
                 link.close()
             self.check_open()

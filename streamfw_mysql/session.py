@@ -104,10 +104,10 @@ class MySqlSession:
         if some:
             await self._add(head + ",".join(some) + tail)
 
-    def note_lent(self, version: str) -> None:
-        """Note that the connection has another program's settings. `version`: that of its server."""
-        if checks_snapshots(version):
-            self._prefix = "set statement innodb_snapshot_isolation = off for "
+    def ignore_snapshot(self) -> None:
+        """Turn ``innodb_snapshot_isolation`` off for each statement. Only if the session has the server's global value,
+        because MariaDB may restore that one afterwards."""
+        self._prefix = "set statement innodb_snapshot_isolation = off for "
 
     def note_time(self, now: int) -> None:
         """Note the value of `NOW` that has just arrived."""

@@ -13,7 +13,7 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
@@ -26,21 +26,18 @@ from .drivers import LentLink
 from .errors import DRIVER_ERRORS, number
 from .link import Link
 from .pool import Pool
-from .session import USUAL, MySqlSession
+from .session import USUAL, MySqlSession, checks_snapshots
 
 if TYPE_CHECKING:
     from .database import MySqlDatabase
 
-__all__ = ["FROM_OURS", "IDENTITY", "TO_OURS", "UTC", "HandlerTransaction", "LongTransaction", "nothing"]
+__all__ = ["IDENTITY", "UTC", "HandlerTransaction", "LongTransaction", "around_ours", "nothing"]
 
 T = TypeVar("T")
 UTC: Final = "time_zone = '+00:00'"
 _TO_UTC: Final = f"set @streamfw_zone = @@time_zone, {UTC}"
 _FROM_UTC: Final = "set time_zone = @streamfw_zone"
-# Around our statements on a connection that another program has set up.
 _LENT: Final = ("time_zone", "sql_mode", "character_set_results", "sql_safe_updates", "sql_select_limit")
-TO_OURS: Final = f"set {', '.join([f'@streamfw_{name} = @@{name}' for name in _LENT])}, {UTC}, {USUAL}"
-FROM_OURS: Final = f"set {', '.join([f'{name} = @streamfw_{name}' for name in _LENT])}"
 IDENTITY: Final = "concat_ws(' ', hex(database()), @@hostname, @@port, @@server_id)"
 _OF_MARIADB: Final = ("idle_transaction_timeout", "idle_readonly_transaction_timeout", "idle_write_transaction_timeout")
 _LIMITS: Final = ("wait_timeout", *_OF_MARIADB)
@@ -59,6 +56,17 @@ _NOT_YOURS: Final = (
 )
 _OF_OWNER: Final = ("begin", "commit", "rollback", "autocommit")  # methods of the driver
 _CANCELLED: Final = "MySQL: a statement of the handler was cancelled, which has ended its transaction"
+
+
+@cache
+def around_ours(snapshots: bool) -> tuple[str, str]:
+    """Return the statements before and after ours, on a connection that another program has set up. `snapshots`: also
+    turn ``innodb_snapshot_isolation`` off."""
+    switch = ["innodb_snapshot_isolation"] * snapshots
+    saved = [f"@streamfw_{name} = @@{name}" for name in (*_LENT, *switch)]
+    restored = [f"{name} = @streamfw_{name}" for name in (*_LENT, *switch)]
+    ours = [UTC, USUAL, *[f"{name} = off" for name in switch]]
+    return f"set {', '.join([*saved, *ours])}", f"set {', '.join(restored)}"
 
 
 class LongTransaction:
@@ -92,8 +100,6 @@ class LongTransaction:
                 raise self._failed or BrokerUnavailable("MySQL: the transaction has ended")
             session = MySqlSession(self._link.send, *self._before, *first, *self._around[0])
             self._before = ()
-            if isinstance(self._link, LentLink):
-                session.note_lent(self._pool.login.version)
             try:
                 result = await work(session)
                 self._answer = await session.flush(*self._around[1], *last)
@@ -144,7 +150,8 @@ class HandlerTransaction(LongTransaction):
             self._rollback = f"xa end {name}", f"xa rollback {name}"
             self.chain = ";".join([*self._commit, self._before[-1]])
         if lender is not None:
-            self._around = (TO_OURS,), (FROM_OURS,)
+            to_ours, from_ours = around_ours(checks_snapshots(database.login.version))
+            self._around = (to_ours,), (from_ours,)
         elif not database.login.in_utc:
             self._around = (_TO_UTC,), (_FROM_UTC,)
 

@@ -9,9 +9,9 @@ from .sql import is_outdated_plan
 __all__ = ["MYSQL_CONFLICTS", "is_conflict", "mysql_number"]
 
 _STATES: Final = ("40001", "40P01")  # Postgres has a state of its own for a deadlock
-MYSQL_CONFLICTS: Final = (1020, 1205, 1213, 1412, 3101)
-"""A row or a table has changed since the snapshot, a wait for a lock has timed out, a deadlock, or a refusal of Group
-Replication. Most have no SQLSTATE of their own, and many drivers do not report one."""
+MYSQL_CONFLICTS: Final = (1020, 1213, 1412, 3101)
+"""A row or a table has changed since the snapshot, a deadlock, or a refusal of Group Replication. Most have no SQLSTATE
+of their own, and many drivers do not report one. A lock timeout is no conflict, as on Postgres: it may recur."""
 _AFTER_ROLLBACK: Final = (1305, 1399, 1402, 1614)  # MySQL has no such savepoint, or refuses a statement in XA
 _MYSQL_DRIVERS: Final = frozenset(
     {"asyncmy", "pymysql", "cymysql", "MySQLdb", "_mysql_exceptions", "mysql", "_mysql_connector", "mariadb"}

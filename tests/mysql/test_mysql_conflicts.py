@@ -1,19 +1,40 @@
 """Snapshots and conflicts. The tests' MariaDB has ``innodb_snapshot_isolation`` on."""
 
 import asyncio
+from contextlib import closing
 
 import pytest
 from sqlalchemy import create_engine, text
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import Session, sessionmaker
 
 from streamfw import App, subscriber
+from streamfw.orm.sqlalchemy import Sessions
 from streamfw.store.conflicts import is_conflict
+from streamfw_mysql import callers
 from streamfw_mysql.session import checks_snapshots
 from tests.helpers import eventually
 from tests.transactions.sites import KINDS, Site
 
+SWITCH = text("show variables like 'innodb_snapshot_isolation'")
 
-async def test_a_request_with_an_old_snapshot_keeps_its_writes(mysql, url):
+
+@pytest.fixture
+def switch(mysql, mysql_server):
+    """Returns a function that sets the server's switch, and returns the arguments of an engine with its own value."""
+    if not checks_snapshots(mysql.sql("select version()")[0][0]):
+        yield lambda server, session: {}
+        return
+
+    def arguments(server, session):
+        mysql_server.sql(f"set global innodb_snapshot_isolation = {server}")
+        return {"init_command": f"set innodb_snapshot_isolation = {session}"}
+
+    yield arguments
+    mysql_server.sql("set global innodb_snapshot_isolation = on")
+
+
+@pytest.mark.parametrize(("server", "own"), [("ON", "ON"), ("ON", "OFF"), ("OFF", "ON")])
+async def test_a_request_with_an_old_snapshot_keeps_its_writes_and_its_switch(mysql, url, switch, server, own):
     mysql.sql("create table sale (id int)")
     taken, go_on = asyncio.Event(), asyncio.Event()
 
@@ -22,7 +43,7 @@ async def test_a_request_with_an_old_snapshot_keeps_its_writes(mysql, url):
         taken.set()
         await go_on.wait()
 
-    engine = create_engine(mysql.url.replace("mysql:", "mysql+pymysql:"))
+    engine = create_engine(mysql.url.replace("mysql:", "mysql+pymysql:"), connect_args=switch(server, own))
     async with App(broker=url).running() as web:
         await web.publish_unique("a", 1, "key")
         with Session(engine) as session:
@@ -34,13 +55,43 @@ async def test_a_request_with_an_old_snapshot_keeps_its_writes(mysql, url):
                 await web.publish("new", 1)
                 for name, key in (("a", "key"), ("a", "other"), ("new", "key")):
                     await web.publish_unique(name, 3, key, using=session)
-                switch = session.execute(text("show variables like 'innodb_snapshot_isolation'")).all()
+                after = session.execute(SWITCH).all()
                 session.commit()
                 go_on.set()
                 await eventually(lambda: mysql.sql("select count(*) from streamfw_message") == [(2,)])
     engine.dispose()
     assert mysql.sql("select * from sale") == [(1,)]
-    assert [value for _, value in switch] == ["ON"] * checks_snapshots(mysql.sql("select version()")[0][0])
+    assert [value for _, value in after] == [own] * checks_snapshots(mysql.sql("select version()")[0][0])
+
+
+async def test_the_engine_of_a_handler_keeps_its_switch(mysql, url, switch):
+    engine = create_engine(mysql.url.replace("mysql:", "mysql+pymysql:"), connect_args=switch("ON", "OFF"))
+    seen = []
+
+    @subscriber("a", transactional=True, workers=1)
+    def handle(number: int, session: Session):
+        seen.append([value for _, value in session.execute(SWITCH)])
+
+    async with App(handle, broker=url, components=[Sessions(sessionmaker(engine))]).running() as app:
+        await app.publish("a", 1)
+        await app.publish("a", 2)
+        await eventually(lambda: len(seen) == 2)
+    engine.dispose()
+    assert seen == [["OFF"] * checks_snapshots(mysql.sql("select version()")[0][0])] * 2
+
+
+async def test_a_mariadb_without_the_switch_is_asked_for_it_once(mysql, url, monkeypatch):
+    monkeypatch.setattr(callers, "_SWITCHES", "@@no_such_variable, 0")
+    monkeypatch.setattr(callers, "checks_snapshots", lambda version: False)
+    monkeypatch.setattr(callers, "_without_switch", set())
+    async with App(broker=url).running() as app:
+        with closing(mysql.connect()) as connection:
+            connection.begin()
+            await app.publish("a", 1, using=connection)
+            monkeypatch.setattr(callers, "_SWITCHES", "no SQL at all (")
+            await app.publish("a", 2, using=connection)
+            connection.commit()
+    assert mysql.sql("select count(*) from streamfw_message") == [(2,)]
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -57,13 +108,13 @@ async def test_a_conflict_uses_no_attempt(mysql, kind):
             async with access.savepoint():
                 await access.execute("update hot set n = n + 1")
                 await access.execute("call fail(1020)")
-        if len(calls) <= 4:
-            await access.execute(f"call fail({1205 if len(calls) == 3 else 1213})")
+        if len(calls) == 3:
+            await access.execute("call fail(1213)")
         await access.write(n)
 
     async with site.subscriber(kind, work, attempts=1) as (handler, components):
         await site.handled(App(handler, broker=site.with_options(), components=components), [1])
-    assert (site.sales(), len(calls)) == ([1], 5)
+    assert (site.sales(), len(calls)) == ([1], 4)
 
 
 @pytest.mark.parametrize(
@@ -71,7 +122,8 @@ async def test_a_conflict_uses_no_attempt(mysql, kind):
     [
         ("MySQLdb._exceptions", (1213, "Deadlock"), None, True),
         ("pymysql.err", (1020, "Record has changed"), None, True),
-        ("mysql.connector.errors", ("Lock wait timeout",), 1205, True),
+        ("mysql.connector.errors", ("Record has changed",), 1020, True),
+        ("pymysql.err", (1205, "Lock wait timeout"), None, False),
         ("mariadb", ("Deadlock",), 1213, True),
         ("mariadb", ("Duplicate",), 1062, False),
         ("shop.errors", (1213, "no such order"), None, False),
