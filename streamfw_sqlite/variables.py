@@ -42,5 +42,9 @@ def _literal(value: object) -> str | None:
     if type(value) is bytes:
         return f"x'{value.hex()}'"
     if type(value) is str:
-        return "'" + value.replace("'", "''").replace("\0", "' || char(0) || '") + "'"
+        quoted = "'" + value.replace("'", "''") + "'"
+        if "\0" not in value:
+            return quoted
+        escaped = quoted.replace("~", "~1").replace("\0", "~0")  # a cast of bytes would depend on the file's encoding
+        return f"replace(replace({escaped}, '~0', char(0)), '~1', '~')"
     return None

@@ -29,7 +29,7 @@ def old_limit(monkeypatch):
 
 
 def test_literals_mean_what_their_values_do():
-    values = [None, -1, 2**63 - 1, 0.1, b"", b"\0'", "", "'?--", "é\0😀", "1"]
+    values = [None, -1, 2**63 - 1, 0.1, b"", b"\0'", "", "'?--", "é\0😀", "1", "~0\0~1'~\0" * 600]
     sql = f"select '?' /* ? */ as `?`, -- ?\n 1-?, {', '.join('?' * len(values))}"
     with closing(sqlite3.connect(":memory:")) as connection:
         wanted = connection.execute(sql, [-1, *values]).fetchall()
