@@ -47,7 +47,8 @@ def _view(name: str, without: str, stand_in: str = "") -> _Fact:
 _ON_PRIMARY: Final = "where not pg_is_in_recovery()"
 _FALSE_GAP: Final = "a crash of the server may be taken for a gap in the log"
 _NO_LINEAGE: Final = f"a failover or restore while the app is stopped is not noticed, and {_FALSE_GAP}"
-# A text comes before those that it contains.
+_SLOT_STATISTICS: Final = "pg_stat_get_replication_slot(r.slot_name)"
+# A text comes before those that it or its stand-in contains.
 _FACTS: Final = {
     "pg_walfile_name": _value("pg_walfile_name(pg_current_wal_lsn())", "text", _NO_LINEAGE, _ON_PRIMARY),
     "pg_control_system": _value(
@@ -72,11 +73,29 @@ _FACTS: Final = {
     ),
     "pg_stat_get_bgwriter_stat_reset_time": _value("pg_stat_get_bgwriter_stat_reset_time()", "timestamptz", _FALSE_GAP),
     "pg_stat_archiver": _view("pg_stat_archiver", _FALSE_GAP),
-    # Every slot counts as used. Otherwise each start would report a gap, and copy the tables again.
+    "pg_current_wal_insert_lsn": _Fact(
+        "pg_current_wal_insert_lsn()",
+        "pg_current_wal_flush_lsn()",
+        f"select pg_current_wal_insert_lsn() {_ON_PRIMARY}",
+        "pg_current_wal_flush_lsn() takes its place",
+    ),
+    "pg_postmaster_start_time": _Fact(
+        "pg_postmaster_start_time()",
+        "pg_conf_load_time()",
+        "select pg_postmaster_start_time()",
+        "a reload of the server's settings is taken for a restart",
+    ),
     "pg_stat_replication_slots": _view(
         "pg_stat_replication_slots",
+        "pg_stat_get_replication_slot() takes its place",
+        f"(select r.slot_name::text, total_txns, stats_reset from pg_replication_slots r, {_SLOT_STATISTICS} f)",
+    ),
+    # Every slot counts as used. Otherwise each start would report a gap, and copy the tables again.
+    "pg_stat_get_replication_slot": _Fact(
+        _SLOT_STATISTICS,
+        "(select 1 as total_txns, null::timestamptz as stats_reset)",
+        f"select total_txns from (select 'none' as slot_name) r, {_SLOT_STATISTICS} f",
         "a slot that is dropped and created again by SQL while the app is stopped is not noticed as a gap",
-        "(select slot_name::text, 1 as total_txns, null::timestamptz as stats_reset from pg_replication_slots)",
     ),
     "pg_stat_replication": _view("pg_stat_replication", "the server's standbys and readers are not checked"),
     "pg_stat_wal_receiver": _view("pg_stat_wal_receiver", "a standby's connection to its primary is not checked"),
@@ -93,8 +112,8 @@ _FACTS: Final = {
 
 
 async def fetch_facts(role: DedicatedConnection, sql: str, *args: object) -> list[asyncpg.Record]:
-    """Like `DedicatedConnection.fetch`, for a statement that changes nothing. A function that the server refuses is
-    null, and such a view is empty. Their names are then in ``role.refused``."""
+    """Like `DedicatedConnection.fetch`, outside of a transaction. Unless another fact can take its place, a function
+    that the server refuses is null, and such a view is empty. Their names are then in ``role.refused``."""
     for name, since in list(role.refused.items()):
         if time.monotonic() - since > _AGAIN:
             del role.refused[name]

@@ -30,6 +30,7 @@ import asyncpg
 import msgspec
 
 from streamfw.errors import BrokerRefused, BrokerUnavailable
+from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
@@ -132,7 +133,7 @@ class Copier:
         start = await unused_start(server, self._plan.slot)
         if start is None or not await server.primary.value(table_copies.USABLE_SQL, self._schema):
             return
-        if await server.primary.fetch(placed(table_copies.OUTDATED_SQL, self._schema), self._plan.slot, start):
+        if await fetch_facts(server.primary, placed(table_copies.OUTDATED_SQL, self._schema), self._plan.slot, start):
             log.warning("slot %s is new, so tables with snapshot=True are copied again", self._plan.slot)
 
     async def run(self, sources: Sequence[Wal]) -> None:
@@ -150,7 +151,7 @@ class Copier:
             await asyncio.sleep(_AGAIN)
 
     async def _stored(self, sql: str, source: Wal, *values: object) -> list[asyncpg.Record]:
-        return await self._role.fetch(placed(sql, self._schema), self._plan.slot, source.table, *values)
+        return await fetch_facts(self._role, placed(sql, self._schema), self._plan.slot, source.table, *values)
 
     async def _advance(self, source: Wal) -> bool:
         """Copy one chunk, and wait until it is handled. Return False if there is nothing to do."""

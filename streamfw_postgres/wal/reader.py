@@ -33,6 +33,7 @@ from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.signal import Signal
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw_postgres.optional_facts import fetch_facts
 
 from .continuity import Continuity
 from .copying import Copier
@@ -63,11 +64,11 @@ _GROUP: Final = 500  # events that are shared out together
 _REST: Final = 2.0  # seconds for the rest of a transaction, before another process reads on
 _HANDOVER: Final = 10.0  # seconds for running handlers, before another process reads on
 _ROOM: Final = 10_000  # changes that may wait for the workers of this process
-_READER: Final = """
-select coalesce(active_pid, 0), coalesce(confirmed_flush_lsn - '0/0'::pg_lsn, 0)::bigint,
-  case when not pg_is_in_recovery() then (pg_current_wal_insert_lsn() - '0/0'::pg_lsn)::bigint end,
-  pg_postmaster_start_time()::text
+_SLOT: Final = """
+select coalesce(active_pid, 0), coalesce(confirmed_flush_lsn - '0/0'::pg_lsn, 0)::bigint, {}
 from pg_replication_slots where slot_name = $1"""
+_READER: Final = _SLOT.format("pg_postmaster_start_time()::text")
+_RESUMED: Final = _SLOT.format("pg_is_in_recovery()")
 _RESTORED: Final = (
     "its log is not the one that was read before: the server has failed over, was restored from a copy, or replaced. "
     "Changes that were delivered may no longer be in the database, so empty what mirrors its tables"
@@ -290,7 +291,7 @@ class LogReader:
             self._gaps_seen_at = time.monotonic()
         if self.standing_by and self.error is None and not self.share.has_room:
             return False  # otherwise each process would keep asking for the shards of all others
-        ((active, confirmed, _, started),) = await self._of_slot(await self._role.fetch(_READER, self.plan.slot))
+        ((active, confirmed, started),) = await self._of_slot(await fetch_facts(self._role, _READER, self.plan.slot))
         if started != self._server_started:
             await self._meet_server()
             self._server_started = started
@@ -378,15 +379,15 @@ class LogReader:
         """Compare the log with what was read before. Return the position of the slot."""
         slot, positions = self.plan.slot, self._positions
         # On this connection, because another one may lead to another server.
-        found = await stream.command(_READER.replace("$1", f"'{slot}'"))
-        ((active, confirmed, is_primary, _),) = await self._of_slot(found)
+        found = await stream.command(_RESUMED.replace("$1", f"'{slot}'"))
+        ((active, confirmed, in_recovery),) = await self._of_slot(found)
         start, (history, end) = int(confirmed or 0), await read_history(stream)
         try:
             await refuse_lost(self._role, slot, bool(self.plan.tables))
         except BrokerRefused:
             await self._record.gaps.report("the server has invalidated it, so its waiting changes are missed")
             raise
-        if is_primary and start > end and active == "0":
+        if in_recovery == "f" and start > end and active == "0":
             await self._record.gaps.report("it was beyond the end of the server's log, so changes are missed")
             raise BrokerRefused(
                 f"Postgres: replication slot {slot!r} is beyond the end of the server's log, as after a restore, so "

@@ -53,7 +53,7 @@ class ServerFacts(msgspec.Struct, frozen=True):
 
 async def facts_of(role: DedicatedConnection) -> ServerFacts:
     """Return the facts of a server. Raises `BrokerError`."""
-    version, in_recovery, may_replicate, free, started, settings = await role.row(_FACTS)
+    ((version, in_recovery, may_replicate, free, started, settings),) = await fetch_facts(role, _FACTS)
     return ServerFacts(version, in_recovery, may_replicate, free, started, msgspec.json.decode(settings))
 
 

@@ -84,7 +84,7 @@ class SlotRecords:
         why = f"the table {self._schema}.{RECORD} is missing, or the user may not read it"
         try:
             if await self._is_readable():
-                return bool(await self._role.fetch(placed(sql, self._schema), slot, *values))
+                return bool(await fetch_facts(self._role, placed(sql, self._schema), slot, *values))
         except BrokerError as error:  # also of a server that is full or read-only, which needs its slots read
             if breaks_connection(error.__cause__ or error):
                 raise

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.schema.migrations import Migration, Part
 
@@ -91,11 +92,11 @@ from set_config('synchronous_commit', 'local', true) where slot = $1"""
 async def carry_through_recovery(server: LogServer, plan: SlotPlan) -> None:
     """Keep the copies of a slot valid, although it looks new after a crash or failover. Raises `BrokerError`."""
     if any(table.snapshot for table in plan.tables) and await server.primary.value(USABLE_SQL, server.schema):
-        await server.primary.fetch(placed(_RECOVERED, server.schema), plan.slot)
+        await fetch_facts(server.primary, placed(_RECOVERED, server.schema), plan.slot)
 
 
 async def carry_through_upgrade(server: LogServer, plan: SlotPlan) -> None:
     """Keep the copies of a slot valid, although ``pg_upgrade`` has made it and its publication again. Raises
     `BrokerError`."""
     if await server.primary.value(USABLE_SQL, server.schema):
-        await server.primary.fetch(placed(_UPGRADED, server.schema), plan.slot, plan.publication)
+        await fetch_facts(server.primary, placed(_UPGRADED, server.schema), plan.slot, plan.publication)

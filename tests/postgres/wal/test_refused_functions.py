@@ -11,7 +11,7 @@ from streamfw_postgres.capture import capture, create_missing
 from tests.helpers import eventually
 from tests.services.postgres import NEWEST, own
 
-from .mirrors import Follower, newest
+from .mirrors import Follower, drop_slots, newest
 
 NAMES = list(optional_facts._FACTS)
 SIGNATURE = "select pg_get_function_arguments(oid), pg_get_function_result(oid) from pg_proc where proname = $1"
@@ -29,6 +29,7 @@ async def refuse(server, names, how):
                 await admin.execute(f"revoke execute on function {function} from public")
             else:
                 arguments, result = await admin.fetchrow(SIGNATURE, name)
+                arguments = arguments.removeprefix("slot_name ")  # plpgsql refuses the name of a result there
                 await admin.execute(
                     f"alter function {function} rename to former_{name}; create function pg_catalog.{name}"
                     f"({arguments}) returns {result} language plpgsql as 'begin raise feature_not_supported; end'"
@@ -89,7 +90,21 @@ async def test_changes_capture_and_the_outbox_go_on(server, migrated, sql, caplo
     if "pg_control_system" in names:  # nothing would be compared with these
         unasked |= {"pg_control_checkpoint", "pg_stat_archiver", "pg_stat_get_bgwriter_stat_reset_time"}
     assert set(names) - unasked <= set(named)
-    assert set(named) <= {*names, "pg_walfile_name"}  # its argument is one of them
+    assert set(named) <= {*names, "pg_walfile_name", "pg_stat_replication_slots"}  # they use one of the names
+
+
+@newest
+async def test_a_new_slot_is_a_gap_as_long_as_one_fact_shows_it(server, migrated, sql):
+    await refuse(server, [name for name in NAMES if name != "pg_stat_get_replication_slot"], "raises")
+    follower = Follower(server)
+    await follower.run(sql, "insert into orders values (1, 'tea')")
+    slot = await sql.fetchval("select slot from streamfw.slot_record")
+    await drop_slots(sql)
+    await sql.execute("insert into orders values (2, 'tea')")
+    await sql.execute("select pg_create_logical_replication_slot($1, 'pgoutput')", slot)
+    await follower.run(sql, "insert into orders values (3, 'tea')")
+    assert follower.ids == [1, 3]
+    assert "seems to be new" in await sql.fetchval("select gaps::text from streamfw.slot_record")
 
 
 @pytest.mark.soak
