@@ -43,6 +43,7 @@ OWN_ROLE: Final = "set local role to default"
 _NOTE_ROLE: Final = "select pg_catalog.set_config('streamfw.role', pg_catalog.current_setting('role'), true)"
 _NOTED_ROLE: Final = "select pg_catalog.set_config('role', pg_catalog.current_setting('streamfw.role'), true)"
 _SHUT_DOWN: Final = ("57P01", "57P02")  # by an administrator or a crash, so by no time limit
+_SHUT_DOWN_TEXT: Final = "terminating connection due to administrator command"  # early psycopg 3.2 has no code for it
 _SETS_ISOLATION: Final = (
     "Postgres: a handler sets the isolation of its transaction, so a handler's own commit cannot be prevented any "
     "more: set the broker's isolation= instead"
@@ -267,7 +268,7 @@ class PooledTransaction(PostgresUnit):
         """Explain a lost connection. The ORM's next one is asked for its limits, which may have changed."""
         self._pool.limits.pop(self.terms.lender, None)
         while error is not None:
-            if getattr(error, "sqlstate", None) in _SHUT_DOWN:
+            if getattr(error, "sqlstate", None) in _SHUT_DOWN or _SHUT_DOWN_TEXT in str(error):
                 return None
             error = error.__cause__
         return limit_reached("Postgres", self._limits, self._began)
