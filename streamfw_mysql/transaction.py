@@ -2,7 +2,8 @@
 
 MySQL ends a transaction without telling its owner: a deadlock rolls it back, and DDL or ``BEGIN`` commit it. Later
 statements then begin a new one. In an XA transaction, the server refuses all of those. So a handler has one, which is
-committed in one phase. A handler's part also begins with a savepoint, and nothing is committed without that.
+committed in one phase, unless the option `xa` is off. A handler's part also begins with a savepoint, and its message is
+not finished without that.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
@@ -25,21 +26,18 @@ from .drivers import LentLink
 from .errors import DRIVER_ERRORS, number
 from .link import Link
 from .pool import Pool
-from .session import USUAL, MySqlSession
+from .session import USUAL, MySqlSession, checks_snapshots
 
 if TYPE_CHECKING:
     from .database import MySqlDatabase
 
-__all__ = ["FROM_OURS", "IDENTITY", "TO_OURS", "UTC", "HandlerTransaction", "LongTransaction", "nothing"]
+__all__ = ["IDENTITY", "UTC", "HandlerTransaction", "LongTransaction", "around_ours", "nothing"]
 
 T = TypeVar("T")
 UTC: Final = "time_zone = '+00:00'"
 _TO_UTC: Final = f"set @streamfw_zone = @@time_zone, {UTC}"
 _FROM_UTC: Final = "set time_zone = @streamfw_zone"
-# Around our statements on a connection that another program has set up.
 _LENT: Final = ("time_zone", "sql_mode", "character_set_results", "sql_safe_updates", "sql_select_limit")
-TO_OURS: Final = f"set {', '.join([f'@streamfw_{name} = @@{name}' for name in _LENT])}, {UTC}, {USUAL}"
-FROM_OURS: Final = f"set {', '.join([f'{name} = @streamfw_{name}' for name in _LENT])}"
 IDENTITY: Final = "concat_ws(' ', hex(database()), @@hostname, @@port, @@server_id)"
 _OF_MARIADB: Final = ("idle_transaction_timeout", "idle_readonly_transaction_timeout", "idle_write_transaction_timeout")
 _LIMITS: Final = ("wait_timeout", *_OF_MARIADB)
@@ -56,7 +54,19 @@ _NOT_YOURS: Final = (
     "the transaction of the message ended within its handler, by a deadlock or a statement: do not begin, commit, "
     "roll back or run DDL in it, and let the error of a deadlock leave the handler"
 )
+_OF_OWNER: Final = ("begin", "commit", "rollback", "autocommit")  # methods of the driver
 _CANCELLED: Final = "MySQL: a statement of the handler was cancelled, which has ended its transaction"
+
+
+@cache
+def around_ours(snapshots: bool) -> tuple[str, str]:
+    """Return the statements before and after ours, on a connection that another program has set up. `snapshots`: also
+    turn ``innodb_snapshot_isolation`` off."""
+    switch = ["innodb_snapshot_isolation"] * snapshots
+    saved = [f"@streamfw_{name} = @@{name}" for name in (*_LENT, *switch)]
+    restored = [f"{name} = @streamfw_{name}" for name in (*_LENT, *switch)]
+    ours = [UTC, USUAL, *[f"{name} = off" for name in switch]]
+    return f"set {', '.join([*saved, *ours])}", f"set {', '.join(restored)}"
 
 
 class LongTransaction:
@@ -140,7 +150,8 @@ class HandlerTransaction(LongTransaction):
             self._rollback = f"xa end {name}", f"xa rollback {name}"
             self.chain = ";".join([*self._commit, self._before[-1]])
         if lender is not None:
-            self._around = (TO_OURS,), (FROM_OURS,)
+            to_ours, from_ours = around_ours(checks_snapshots(database.login.version))
+            self._around = (to_ours,), (from_ours,)
         elif not database.login.in_utc:
             self._around = (_TO_UTC,), (_FROM_UTC,)
 
@@ -176,6 +187,8 @@ class HandlerTransaction(LongTransaction):
         self._database.silence.add(self.watch, self._probe)
         if self.loan is None:
             vars(self.connection)["query"] = self._query
+            if not self._database.has_xa:
+                vars(self.connection).update(dict.fromkeys(_OF_OWNER, _refuse))
 
     async def _query(self, sql: str | bytes, unbuffered: bool = False) -> object:
         """Every statement of a cursor passes here. Ours are bytes, and so are those of ``executemany``."""
@@ -244,7 +257,8 @@ class HandlerTransaction(LongTransaction):
         link, loan, self.loan = self._link, self.loan, None
         self._database.silence.remove(self.watch)
         if isinstance(link, Link):
-            vars(link.driver).pop("query", None)
+            for name in ("query", *_OF_OWNER):
+                vars(link.driver).pop(name, None)
         try:
             await super().close()
             if link is not None and link.broken and self.watch.cancelled:
@@ -252,6 +266,7 @@ class HandlerTransaction(LongTransaction):
                     await self._kill()
         finally:
             if loan is not None:
+                loan.lost = link is not None and link.broken
                 await loan.close(self._committed)
 
     async def undo(self) -> None:
@@ -261,6 +276,10 @@ class HandlerTransaction(LongTransaction):
     def was_ended(self) -> bool:
         """See `UnitOfWork.was_ended`."""
         return self._link is None or self._link.broken or self._failed is not None
+
+
+async def _refuse(*arguments: object) -> None:
+    raise BrokerRefused("MySQL: a handler must not begin, commit or roll back the transaction of its message")
 
 
 async def nothing(session: object) -> None:

@@ -13,7 +13,7 @@ from streamfw.tables.options import QueueTable
 from streamfw.tables.publishing import rejected, values_of
 from streamfw.tables.rules import body_columns
 
-from .database import SECOND, Dialect, Session
+from .database import SECOND, Dialect, Session, Work
 from .layout import Layout
 from .own_columns import OwnColumn
 
@@ -24,17 +24,19 @@ class OwnLayout(Layout):
     """See `Layout`. `body`: the columns that make up a message, with the classes that its handler wants.
 
     `dead` selects the rows that are marked as dead, and takes `values`. `unleased`: the values by role
-    of a row without a lease.
+    of a row without a lease. `read_again`: reads and checks a subscriber's layout after a migration.
     """
 
     columns: Mapping[str, OwnColumn]
     roles: Mapping[str, OwnColumn]
+    read_again: Work[OwnLayout]
 
     def __init__(
         self, dialect: Dialect, table: QueueTable, sql: str, columns: Mapping[str, OwnColumn], facts: TableFacts
     ) -> None:
         super().__init__(dialect, table, sql, columns, table.name)
         self.facts = facts
+        self.decoder: RowBodies | None = None
         self.body: Mapping[str, Wanted] = dict.fromkeys(columns, ANY)
         self._new = new_values(table, facts)
         lease = {role: one for role, one in fresh_values(table, facts).items() if role in ("leased_until", "token")}
@@ -73,7 +75,7 @@ class OwnLayout(Layout):
             names = list((await session.named(sql))[0])
         taken, mistakes = body_columns(self.table, names, decoder)
         self.body = {name: decoder.wanted(name) if decoder else ANY for name in taken}
-        self.order = self.order_for(ordered)
+        self.order, self.decoder = self.order_for(ordered), decoder
         return mistakes
 
     def blame(self, error: Exception) -> str | None:
