@@ -64,7 +64,7 @@ lowest: .venv/.test
 	scripts/other-venv lowest
 	.cache/lowest/bin/python scripts/beside.py
 	$(if $(ARGS),,PYTHONPATH=$(CURDIR)/.cache/lowest/asyncapi .cache/lowest/bin/python -m pytest -n 2 tests/asyncapi)
-	.cache/lowest/bin/python -m pytest -n $(WORKERS) --dist loadgroup $(NO_SITE) --ignore tests/asyncapi $(ARGS)
+	TEST_RELEASES_PYTHON=$(CURDIR)/$(PY) .cache/lowest/bin/python -m pytest -n $(WORKERS) --dist loadgroup $(NO_SITE) --ignore tests/asyncapi $(ARGS)
 
 # Ten minutes for each of our parsers. ARGS='--seconds 20 --only journal' is shorter.
 fuzz: .venv/.test .venv/.fuzz

@@ -15,6 +15,8 @@ import pytest
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
+# Releases have higher lower bounds than today's code, so `make lowest` names another environment for them.
+OLD_PYTHON = os.environ.get("TEST_RELEASES_PYTHON", sys.executable)
 
 
 class Release:
@@ -30,12 +32,12 @@ class Release:
 
     def then(self, *arguments):
         """Run Python with the streamfw of this release, and return its output."""
-        return self.now(*arguments, PYTHONPATH=str(self.packages))
+        return self.now(*arguments, python=OLD_PYTHON, PYTHONPATH=str(self.packages))
 
-    def now(self, *arguments, cwd=None, stdin="", **variables):
+    def now(self, *arguments, cwd=None, stdin="", python=sys.executable, **variables):
         """The same with today's streamfw."""
         env = os.environ | variables
-        command = [sys.executable, *arguments]
+        command = [python, *arguments]
         done = subprocess.run(command, cwd=cwd or self.folder, env=env, input=stdin, capture_output=True, text=True)
         assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]
         return done.stdout

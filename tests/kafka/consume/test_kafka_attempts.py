@@ -33,17 +33,18 @@ from tests.kafka.kafka_apps import (
     topic,
 )
 from tests.kafka.kafka_kit import desk, read
+from tests.releases.conftest import OLD_PYTHON
 from tests.releases.conftest import release as release
 from tests.releases.conftest import unpack as unpack
 
 soak = pytest.mark.soak
 
 
-async def life(kafka, name, *arguments, until=None, **variables):
+async def life(kafka, name, *arguments, until=None, python=sys.executable, **variables):
     """Run the program until it dies or all is committed. Return whether it died, and its deliveries."""
     pipe, program = asyncio.subprocess.PIPE, Path(__file__).with_name("dying.py")
     process = await asyncio.create_subprocess_exec(
-        sys.executable, program, kafka.url, name, *arguments, stdin=pipe, stdout=pipe, env=os.environ | variables
+        python, program, kafka.url, name, *arguments, stdin=pipe, stdout=pipe, env=os.environ | variables
     )
     output, done = map(asyncio.create_task, (process.stdout.read(), until or all_committed(kafka, name, name)))
     await asyncio.wait([output, done], return_when=asyncio.FIRST_COMPLETED)
@@ -233,7 +234,7 @@ async def test_a_release_takes_over_and_hands_back(kafka, release):
     async with app_of(kafka, handle, name=name).running():
         await eventually(lambda: len(seen) == 10)
     assert "tried=" in (text := await text_of(kafka, name)) and "pause=" in text
-    _, old = await life(kafka, name, "single", until=ask(), PYTHONPATH=str(release.packages))
+    _, old = await life(kafka, name, "single", until=ask(), python=OLD_PYTHON, PYTHONPATH=str(release.packages))
     keeps_the_pause = release.name == "2c68d70f"
     # The first release has no finished offsets.
     assert old == {"b6f9a05": [*range(3, 11)], "2c68d70f": [10]}.get(release.name, [3, 10])
