@@ -23,7 +23,7 @@ ASYNCPG: Final = PrivateParts(
         "asyncpg:Pool": "_acquire",
         "asyncpg.pool:PoolConnectionHolder": "_proxy _release _setup_inactive_callback",
         "asyncpg.pool:PoolConnectionProxy": "_con _detach _holder",
-        "asyncpg.protocol:Protocol": "_is_cancelling queries_count",
+        "asyncpg.protocol:Protocol": "_is_cancelling _wait_for_cancellation queries_count",
         "asyncpg.transaction:Transaction": "_state",
     },
 )

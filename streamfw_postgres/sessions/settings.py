@@ -19,6 +19,8 @@ from streamfw.deprecated.imports import keep_names
 from streamfw.errors import BrokerUnavailable
 from streamfw.store.watch import StatementWatch
 
+from .older_asyncpg import LEAKS_CANCELLATIONS, outlast_cancellation
+
 __all__ = [
     "NOT_YOURS",
     "OURS",
@@ -101,6 +103,8 @@ class Session(asyncpg.Connection):
 
     async def execute(self, query: str, *args: Any, timeout: float | None = None) -> str:
         """See `asyncpg.Connection.execute`."""
+        if LEAKS_CANCELLATIONS:
+            await outlast_cancellation(self)
         if self._along and not args:
             query, self._along = f"{query.rstrip('; ')}; {self._along}", ""
         if self.watch is None or args:
@@ -119,6 +123,8 @@ class Session(asyncpg.Connection):
     async def _do_execute(self, *args: object, **options: object) -> object:
         """Every statement with arguments passes here. If the connection is terminated between preparing and executing
         it, asyncpg uses the protocol that it has just dropped."""
+        if LEAKS_CANCELLATIONS:
+            await outlast_cancellation(self)
         try:
             with nullcontext() if self.watch is None else self.watch.statement():
                 return await super()._do_execute(*args, **options)  # type: ignore[misc]

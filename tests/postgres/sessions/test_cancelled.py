@@ -1,10 +1,11 @@
 """Cancellation of several statements on one connection."""
 
 import asyncio
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 
 import pytest
 
+from streamfw.errors import BrokerUnavailable
 from streamfw_postgres.sessions.settings import Session
 from tests.helpers import eventually
 from tests.postgres.postgres_kit import kit
@@ -61,3 +62,34 @@ async def test_a_cancelled_statement_keeps_the_session_with_its_locks(database):
         task.cancel()
         await asyncio.wait([task])
         assert await role.value("select pg_backend_pid()") == pid
+
+
+@pytest.mark.parametrize("then", ["cancelled", "lost"])
+async def test_a_wait_for_a_cancellation_spoils_no_later_statement(database, monkeypatch, then):
+    async def never_sent(**_):
+        await asyncio.Future()
+
+    monkeypatch.setattr("asyncpg.connect_utils._cancel", never_sent)
+    async with kit(database) as on:
+        role = on.connection.dedicated("a test")
+        pid = await role.value("select pg_backend_pid()")
+        first = asyncio.create_task(role.fetch("select pg_sleep(600)"))
+        witness = on.connection.dedicated("a witness")
+        await eventually(
+            lambda: witness.value("select wait_event = 'PgSleep' from pg_stat_activity where pid = $1", pid)
+        )
+        first.cancel()
+        await asyncio.wait([first])
+        second = asyncio.create_task(role.value("select 2"))
+        await eventually(lambda: role.busy)
+        if then == "cancelled":
+            second.cancel()
+            await asyncio.wait([second])
+        await witness.value("select pg_terminate_backend($1, 60000)", pid)
+        await asyncio.gather(second, return_exceptions=True)
+
+        async def answers():
+            with suppress(BrokerUnavailable):
+                return await role.value("select 3")
+
+        assert await eventually(answers) == 3

@@ -1,0 +1,35 @@
+"""Mends the cancellations of asyncpg 0.31. Delete this module when that release is no longer supported.
+
+After a cancelled statement, the next one waits until the server has confirmed that. If that wait is cancelled too,
+every later statement raises `CancelledError`. If the connection ends meanwhile, the wait never does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+import asyncpg
+
+__all__ = ["LEAKS_CANCELLATIONS", "outlast_cancellation"]
+
+LEAKS_CANCELLATIONS: Final = asyncpg.__version__.startswith("0.31.")
+_LOOK: Final = 0.05  # seconds between two looks whether the connection has ended
+
+
+async def outlast_cancellation(connection: asyncpg.Connection) -> None:
+    """Wait until an earlier statement is cancelled. If that fails or is cancelled, end the connection. Raises
+    `asyncpg.InterfaceError` if the connection has ended."""
+    inside: Any = connection
+    if connection.is_closed() or not inside._protocol._is_cancelling():
+        return
+    waiting = asyncio.ensure_future(inside._protocol._wait_for_cancellation())
+    try:
+        while not waiting.done() and not connection.is_closed():
+            await asyncio.wait([waiting], timeout=_LOOK)
+    finally:
+        if not waiting.done() or waiting.cancelled() or waiting.exception() is not None:
+            waiting.cancel()
+            connection.terminate()
+    if connection.is_closed():
+        raise asyncpg.InterfaceError("connection is closed")
