@@ -5,8 +5,9 @@ Theory of operation
     looks at these locks once per poll, and when a process that joins, leaves or takes over *calls* on a channel of its
     own. The server releases the locks of a killed process, and ends the session of a suspended one (`IDLE`).
 
-    The second follows the first after `TURN` seconds, or when the first gives way. A process that has had a turn
-    lately leaves the second place to the others for a while, so the turn goes round.
+    The second follows the first after about `TURN` seconds, or when the first gives way. Turns differ in length, or
+    periodic traffic would always meet the same process. One that has had a turn lately leaves the second place to the
+    others for a while, so the turn goes round.
 
     The server wakes every listening session of a database for each notification, whatever its channel. So under steady
     traffic the second listens only for calls, and those behind it do not listen at all. They look less often, unless
@@ -32,6 +33,7 @@ __all__ = ["IDLE", "Turns"]
 IDLE = {"idle_session_timeout": "15s"}
 TURN, _LATELY = 10.0, 120.0  # seconds
 STEADY = 20  # notifications between two looks, from which a process listens less
+_DEAF = 30.0  # seconds until it listens to all again, in case the traffic has ended
 _SELDOM = 3  # polls between the looks of a process that does not listen
 
 # Locks with two keys, because the advisory form has those with one. A session's own locks do not hinder it.
@@ -64,7 +66,7 @@ class Turns:
         self._all = self.channels = channels
         self.place: Literal["first", "second"] | None = None
         self._name: int | None = None  # of the line that the server knows us in
-        self._joined_at = self._look_at = self._second_seen_at = 0.0
+        self._joined_at = self._look_at = self._second_seen_at = self._deaf_until = 0.0
         self._turn_ends = -math.inf
         self._heard = 0
 
@@ -114,7 +116,7 @@ class Turns:
             self.place = None
         elif fit and self.place != "first" and not (has_first or has_second):
             if await role.count(_FIRST, *keys, *call, self.place == "second"):
-                self.place, self._turn_ends = "first", now + TURN
+                self.place, self._turn_ends = "first", now + TURN * random.uniform(0.5, 1.5)
         elif fit and self.place is None and not has_second:
             waits = now < self._turn_ends + _LATELY and now < self._second_seen_at + (_SELDOM + 1) * self._poll
             if not waits and await role.count(_SECOND, *keys):
@@ -129,7 +131,10 @@ class Turns:
     async def _listen(self, has_second: bool) -> None:
         heard, self._heard = self._heard, 0
         wanted = self._all
-        if self._line.stands_by and (heard >= STEADY or self.channels != self._all) and not self._needs_all():
+        if heard >= STEADY:
+            self._deaf_until = time.monotonic() + _DEAF
+        stays_deaf = self.channels != self._all and time.monotonic() < self._deaf_until
+        if self._line.stands_by and (heard >= STEADY or stays_deaf) and not self._needs_all():
             wanted = self._all[:1] if self.place or (self.channels and not has_second) else ()
         if wanted != self.channels:
             script = "unlisten *;" + "".join(f"listen {one};" for one in wanted)

@@ -117,6 +117,7 @@ async def service(database, monkeypatch):
     monkeypatch.setattr(LINE + "COMPUTING", 3600)  # all replicas share the process of the test
     monkeypatch.setattr(turns, "TURN", 3600)
     monkeypatch.setattr(turns, "STEADY", 1)
+    monkeypatch.setattr(turns, "_DEAF", 3600)
     async with AsyncExitStack() as stack:
         sql = await database.connect()
         stack.push_async_callback(sql.close)
@@ -151,6 +152,15 @@ async def test_the_turn_goes_round(service, patient, monkeypatch):
     replicas[0].line.changed.set()
     while not all(1 in one.seen for one in replicas):
         await service.send(1)
+
+
+async def test_replicas_listen_again_some_time_after_the_traffic(service, patient):
+    first, *others = await service.start(3, "q")
+    await service.until_deaf(others)
+    for one in others:
+        one.listener._turns._deaf_until = 0.0
+        one.line.changed.set()
+    await eventually(lambda: all(one.listener._turns.channels == first.listener._turns.channels for one in others))
 
 
 async def test_a_replica_that_keeps_failing_leaves_the_messages_to_another(service, patient):

@@ -528,7 +528,7 @@ async def test_an_idle_subscriber_sends_a_statement_a_poll(database: Postgres) -
         source = await opened(on, attempts=3)
         idle = asyncio.create_task(fetch(source))
         await eventually(lambda: source._ticks.resting and on.connection.poller._role.statements > 1)
-        await eventually(lambda: source.line.place == "first")  # joining the line takes two statements, once
+        await eventually(lambda: on.connection._listener._turns.place == "first")  # joining takes statements, once
         before, began = on.connection.sent, now()
         await eventually(lambda: on.connection.sent >= before + 5)
         assert now() - began >= 4 * 0.2
