@@ -10,7 +10,8 @@ Theory of operation
 
     Everything unusual goes *alone*, by the statements of its own source: a backlog, a queue with many dead rows, and
     keys that claims must pass over. So does each part of a statement that the server has refused or has given up
-    behind a lock. That way, the trouble of one queue stays its own.
+    behind a lock, and whatever waits behind a statement that is `STUCK`. That way, the trouble of one queue stays
+    its own.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ from .statements import Statements
 __all__ = ["Asked", "Exchange", "Exchanges", "Record", "Share"]
 
 RIDE = 0.05  # seconds
+STUCK = 0.5  # seconds of one statement. Less would multiply the statements just when the server is busy
 DENSE = 0.01  # mean seconds between the claims of all processes that divide the keys, below which acknowledgements wait
 _REST, _LONGEST_REST = 0.5, 0.05  # the share of a statement's duration that it leaves to each other member, and seconds
 LONG_WALK = 24  # pages of the index, from which a claim by range starts is cheaper
@@ -80,11 +82,15 @@ class Exchange:
         self._task: asyncio.Task[None] | None = None
         self._claimed_at, self._acks_due, self._gap = 0.0, math.inf, 1.0
         self._timer: asyncio.TimerHandle | None = None
-        self._closed = False
+        self._watch: asyncio.TimerHandle | None = None
+        self._sent_at = math.inf  # of the running statement
+        self._closed = self._is_stuck = False
 
     async def claim(self, asked: Asked) -> tuple[list[Record], int] | None:
         """Return the claimed rows, and the pages of the index that the server has read."""
-        if self._closed or asked.consumer in self._claims:  # a statement does not skip the rows that it has locked
+        if self._closed or self._is_stuck:
+            return None
+        if asked.consumer in self._claims:  # a statement does not skip the rows that it has locked
             return None
         claim = self._claims[asked.consumer] = _Claim(asked, asyncio.get_running_loop().create_future())
         self._wake()
@@ -93,7 +99,7 @@ class Exchange:
     async def finish(self, rows: Sequence[PostgresDelivery], member: tuple[int, ...]) -> int | None:
         """See `Table.finish`. `member`: the consumer and the token that a source with shards proves."""
         dense = self._gap < DENSE * self._members or self._poller.finds_much
-        if self._closed or not (dense or self._claims):
+        if self._closed or self._is_stuck or not (dense or self._claims):
             return None
         self._acks.append(ack := _Ack(rows, member, asyncio.get_running_loop().create_future()))
         if len(self._acks) == 1:
@@ -118,6 +124,17 @@ class Exchange:
         self._task = self._task or asyncio.create_task(self._run(), name="streamfw combined claims")
         self._signal.set()
 
+    def _look_at_statement(self) -> None:
+        """Let those that wait behind a stuck statement go alone. One timer serves many statements."""
+        self._watch = None
+        left = self._sent_at + STUCK - time.monotonic()
+        if left <= 0:
+            self._is_stuck = True
+            _end([*self._claims.values(), *self._acks], None)
+            self._claims, self._acks, self._acks_due = {}, [], math.inf
+        elif left < math.inf:
+            self._watch = asyncio.get_running_loop().call_later(left + 0.001, self._look_at_statement)
+
     async def _run(self) -> None:
         took = 0.0
         while True:
@@ -130,6 +147,9 @@ class Exchange:
             claims = [one for one in self._claims.values() if not one.answer.done()]  # others were cancelled
             acks = [one for one in self._acks if not one.answer.done()]
             self._claims, self._acks, self._acks_due = {}, [], math.inf
+            self._sent_at = now
+            if self._watch is None:
+                self._look_at_statement()
             try:
                 await self._exchange(claims, acks)
             except Exception as error:
@@ -138,6 +158,7 @@ class Exchange:
             except asyncio.CancelledError:
                 _end([*claims, *acks], BrokerClosed("the connection to Postgres was closed"))
                 raise
+            self._sent_at, self._is_stuck = math.inf, False
             rest = _REST * min(took, self.role.took) * (self._members - 1)  # a single slow statement says little
             took = self.role.took
             if claims and rest > 0:
@@ -166,8 +187,9 @@ class Exchange:
     async def close(self) -> None:
         """Stop. Those that still wait go alone, and so learn that the connection is closed."""
         self._closed = True
-        if self._timer is not None:
-            self._timer.cancel()
+        for timer in (self._timer, self._watch):
+            if timer is not None:
+                timer.cancel()
         await ended([self._task] if self._task else [])
         _end([*self._claims.values(), *self._acks], None)
 

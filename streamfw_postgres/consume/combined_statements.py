@@ -22,6 +22,7 @@ __all__ = ["CLAIM", "CLAIM_ORDERED"]
 _OWN = "[array_position($3::int[], m.consumer)]"
 # Unlike a clock, this counter does not take a busy server for a long walk.
 _PAGES = "pg_stat_get_xact_blocks_fetched((select to_regclass('{schema}.message_ready')))"
+_UNCOUNTED = 1_000_000  # pages, if the server counts none: the walk may have been long
 _GONE = """with gone as (
   delete from {schema}.message where id = any((select $1::bigint[])::bigint[])
     and token = any({tokens}) returning id),"""
@@ -35,7 +36,8 @@ taken as (
 select *, null::bigint[], null::bigint[] from taken
 union all
 select null, null, null, null, null, null, null, null, null, null, array(select id from gone),
-  array(select case when ids is not null then coalesce(ended - began, 0) end from found order by n)"""
+  array(select case when ids is null then null when not current_setting('track_counts')::bool then {_UNCOUNTED}
+    else coalesce(ended - began, 0) end from found order by n)"""
 _READY = "q.consumer = u.consumer and q.run_at is null and q.id <> all($1::bigint[]) and q.token <> all($8::bigint[])"
 
 CLAIM: Final = f"""{_GONE.replace("{tokens}", "$2::bigint[]")}

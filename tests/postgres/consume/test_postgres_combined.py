@@ -14,12 +14,20 @@ REFUSING = """
 create function refuse() returns trigger language plpgsql as $$ begin raise 'no'; end $$;
 create trigger refuse before update on streamfw.message for each row when (new.consumer = 1)
   execute function refuse()"""
+WAITING = """
+create table gate ();
+create function wait() returns trigger language plpgsql as $$ begin
+  while not exists (select from public.gate) loop perform pg_sleep(0.02); end loop; return new; end $$;
+create trigger wait before update on streamfw.message for each row when (new.consumer = 1) execute function wait()"""
+IS_SLEEPING = (
+    "select exists (select from pg_stat_activity where wait_event = 'PgSleep' and datname = current_database())"
+)
 
 
 @pytest.fixture
 async def on(database, monkeypatch):
     """No poll comes, the traffic counts as dense, and acknowledgements wait for the next claim."""
-    for name in ("RIDE", "DENSE"):
+    for name in ("RIDE", "DENSE", "STUCK"):
         monkeypatch.setattr(combined, name, 3600)
     monkeypatch.setattr("streamfw_postgres.consume.ticks._SLOW", 3600)
     async with kit(database, poll=60, lease=3600) as made:
@@ -109,6 +117,23 @@ async def test_the_error_of_one_queue_is_its_own(on):
         await refused
 
 
+async def test_a_stuck_statement_holds_up_no_other_queue(on, monkeypatch):
+    sources = [await on.open(f"q{number}") for number in range(2)]
+    stuck, other = (asyncio.create_task(fetch(source)) for source in sources)
+    await eventually(lambda: all(source._caught_up and source._ticks.resting for source in sources))
+    await on.sql.execute(WAITING)
+    await on.sql.execute(SILENT, b"1", "k")
+    monkeypatch.setattr(combined, "STUCK", 0.05)
+    sources[0]._share.exchange._look_at_statement()  # its timer may be set for the fixture's hour
+    sources[0].wake()
+    await eventually(lambda: on.sql.fetchval(IS_SLEEPING))
+    sources[1].wake()
+    assert bodies(await other) == [b"1"]
+    assert (stuck.done(), sources[1]._share.used) == (False, False)
+    await on.sql.execute("insert into gate default values")
+    assert bodies(await stuck) == [b"1"]
+
+
 async def test_two_sources_of_one_group_never_get_the_same_row(on):
     sources = [await on.open("q"), await on.open("q")]
     fetches = [asyncio.create_task(fetch(source, 2)) for source in sources]
@@ -153,3 +178,14 @@ async def test_a_queue_with_many_dead_rows_claims_alone(on, monkeypatch):
     await arrive(on, sources, b"2")
     assert [bodies(await fetch(source)) for source in sources] == [[b"2"]] * 2
     assert [source._share.used for source in sources] == [False, True]
+
+
+async def test_a_server_that_counts_no_pages_gets_claims_by_range_starts(database):
+    await database.administer(f'alter database "{database.database}" set track_counts = off')
+    async with kit(database, poll=60, lease=3600) as on:
+        sources, fetches = await waiting(on, 1, None)
+        await arrive(on, sources, b"1")
+        await fetches
+        await arrive(on, sources, b"2")
+        assert bodies(await fetch(sources[0])) == [b"2"]
+        assert not sources[0]._share.used
