@@ -152,7 +152,7 @@ class PostgresConnection(
         self._log = LogReaders(self, database, row_decoders or {})
         self.looking = self.shared("looking at whole queues", timeout)
         self.poller = Poller(self.shared("polling"), settings.schema, settings.poll)
-        self._table_echo = Echo(self._wake_tables)
+        self._table_echo = Echo(self._wake_tables, settings.poll)
         self.exchanges = Exchanges(self.sessions, self.statements, self.poller)
         self.upkeep = Upkeep(self._renewing, self.looking, self.statements)
         self._purpose: Purpose | None = None

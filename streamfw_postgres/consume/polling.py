@@ -25,8 +25,7 @@ from streamfw_postgres.sessions.shared import SharedConnection
 __all__ = ["GATHER", "STANDS_BY", "Echo", "Poll", "Poller"]
 
 GATHER = 0.06  # seconds
-# Seconds between the polls after ``p=``. The first is for commits that were under way, and the others grow.
-_FIRST_ECHO, _LAST_ECHO = 0.004, 1.0
+_FIRST_ECHO = 0.004  # seconds until the first poll after ``p=``, for commits that were under way
 # Seconds between two polls for each process that divides the keys, at least: if they find much, and if they do not.
 _LEAST_PAUSE, _PAUSE_PER_MEMBER = 0.003, 0.016
 _FLOWS = 0.5  # mean news of a poll, from which an empty one is followed by another
@@ -80,10 +79,10 @@ class Polled(Protocol):
 
 
 class Echo:
-    """Calls `look` after ``p=``, and again after growing pauses, because silent commits may end later."""
+    """Calls `look` after ``p=``, and again after pauses that grow to `poll`, because silent commits may end later."""
 
-    def __init__(self, look: Callable[[], None]) -> None:
-        self._look, self._members = look, 1.0
+    def __init__(self, look: Callable[[], None], poll: float) -> None:
+        self._look, self._poll, self._members = look, poll, 1.0
         self._timer: asyncio.TimerHandle | None = None
         self._is_due = False
 
@@ -107,7 +106,7 @@ class Echo:
     def _again(self, pause: float) -> None:
         self.stop()
         self._look()
-        if pause < _LAST_ECHO:
+        if pause < self._poll:
             self._look_in(pause * (4 if pause < GATHER * self._members else 2))
 
     def stop(self) -> None:
@@ -126,7 +125,7 @@ class Poller:
         self._sources: set[Polled] = set()
         self._signal = Signal()
         self._asked = False
-        self._echo = Echo(self._look_for_silent)
+        self._echo = Echo(self._look_for_silent, poll)
         self._took_before = 0.0
         self._news = 0.0  # the mean number of queues in which a poll has found news
         self.members = 1.0

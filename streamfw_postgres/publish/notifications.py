@@ -176,6 +176,10 @@ class Notifier:
                 await self._role.fetch(_NOTIFY, self._channel, list(waiting), timeout=timeout)
         except BrokerError:
             pass  # only a hint, which the poll replaces
+        except asyncio.CancelledError:
+            for payload, keys in waiting.items():  # `close` sends them
+                self._waiting.setdefault(payload, set()).update(keys)
+            raise
 
     async def close(self) -> None:
         """Send the waiting notifications, and stop."""

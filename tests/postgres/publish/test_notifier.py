@@ -1,0 +1,44 @@
+"""The notifications that follow commits."""
+
+import asyncio
+
+from streamfw_postgres.consume.polling import Echo
+from streamfw_postgres.publish.notifications import Notifier
+from tests.helpers import eventually
+
+
+class Connecting:
+    """A session whose first statement never gets a connection."""
+
+    busy = False
+
+    def __init__(self):
+        self.asked = []
+
+    async def fetch(self, sql, channel, payloads, timeout):
+        self.asked.append(payloads)
+        if len(self.asked) == 1:
+            await asyncio.Future()
+
+
+async def test_closing_sends_a_notification_that_was_under_way():
+    role = Connecting()
+    notifier = Notifier(role, "streamfw")
+    notifier.note("orders", "n")
+    await eventually(lambda: role.asked)
+    await notifier.close()
+    assert role.asked == [["n=orders"]] * 2
+
+
+async def test_the_pauses_after_a_crowd_grow_to_the_poll(monkeypatch):
+    pauses = []
+    echo = Echo(lambda: None, poll=30)
+
+    def at_once(pause):
+        pauses.append(pause)
+        echo._again(pause)
+
+    monkeypatch.setattr(echo, "_look_in", at_once)
+    echo.begin()
+    assert pauses == sorted(pauses)
+    assert pauses[-2] < 30 <= pauses[-1]
