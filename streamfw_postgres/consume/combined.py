@@ -17,6 +17,7 @@ Theory of operation
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import time
 from collections.abc import Sequence
@@ -35,6 +36,8 @@ from .polling import Poller
 from .statements import Statements
 
 __all__ = ["Asked", "Exchange", "Exchanges", "Record", "Share"]
+
+log = logging.getLogger("streamfw.postgres")
 
 RIDE = 0.05  # seconds
 STUCK = 0.5  # seconds of one statement. Less would multiply the statements just when the server is busy
@@ -85,6 +88,8 @@ class Exchange:
         self._watch: asyncio.TimerHandle | None = None
         self._sent_at = math.inf  # of the running statement
         self._closed = self._is_stuck = False
+        self.is_refused = False
+        """True once the server has refused the counters that the statement needs."""
 
     async def claim(self, asked: Asked) -> tuple[list[Record], int] | None:
         """Return the claimed rows, and the pages of the index that the server has read."""
@@ -154,14 +159,19 @@ class Exchange:
                 await self._exchange(claims, acks)
             except Exception as error:
                 refused = isinstance(error.__cause__, asyncpg.PostgresError) and not isinstance(error, Cut)
+                if refused and "pg_stat_get_xact" in str(error) and not self.is_refused:
+                    self.is_refused = True
+                    log.warning("%s. Until a restart, each queue claims by itself, which costs more CPU", error)
                 _end([*claims, *acks], None if refused and isinstance(error, BrokerError) else error)
             except asyncio.CancelledError:
                 _end([*claims, *acks], BrokerClosed("the connection to Postgres was closed"))
                 raise
             self._sent_at, self._is_stuck = math.inf, False
+            has_claimed = bool(claims)
+            del claims, acks  # or an idle process would keep their bodies
             rest = _REST * min(took, self.role.took) * (self._members - 1)  # a single slow statement says little
             took = self.role.took
-            if claims and rest > 0:
+            if has_claimed and rest > 0:
                 await asyncio.sleep(min(rest, _LONGEST_REST))
 
     async def _exchange(self, claims: Sequence[_Claim], acks: Sequence[_Ack]) -> None:
@@ -228,7 +238,7 @@ class Share:
     @property
     def is_open(self) -> bool:
         """False for a while after the source had to go alone."""
-        return time.monotonic() >= self._alone_until
+        return time.monotonic() >= self._alone_until and not self.exchange.is_refused
 
     def stay_alone(self, seconds: float = _ALONE) -> None:
         """Leave the exchange for a while."""
@@ -239,7 +249,7 @@ class Share:
         if (answer := await self.exchange.claim(asked)) is None:
             return None
         rows, pages = answer
-        if pages > LONG_WALK + len(rows) // 100:
+        if pages > LONG_WALK + len(rows) // 10:
             self.stay_alone(min(pages * _ALONE_PER_PAGE, _LONGEST_ALONE))
         self.used = True
         return rows

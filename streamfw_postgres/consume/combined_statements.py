@@ -20,8 +20,10 @@ from streamfw_postgres.schema.members import ALL_SHARDS, SHARD_SQL
 __all__ = ["CLAIM", "CLAIM_ORDERED"]
 
 _OWN = "[array_position($3::int[], m.consumer)]"
-# Unlike a clock, this counter does not take a busy server for a long walk.
-_PAGES = "pg_stat_get_xact_blocks_fetched((select to_regclass('{schema}.message_ready')))"
+# Unlike a clock, these counters do not take a busy server for a long walk. Under a long transaction, each dead entry of
+# the index also needs its row, and twenty of those cost as much as a page.
+_INDEX = "(select to_regclass('{schema}.message_ready'))"
+_PAGES = f"pg_stat_get_xact_blocks_fetched({_INDEX}) + pg_stat_get_xact_tuples_returned({_INDEX}) / 20"
 _UNCOUNTED = 1_000_000  # pages, if the server counts none: the walk may have been long
 _GONE = """with gone as (
   delete from {schema}.message where id = any((select $1::bigint[])::bigint[])

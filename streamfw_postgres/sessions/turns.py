@@ -131,10 +131,9 @@ class Turns:
     async def _listen(self, has_second: bool) -> None:
         heard, self._heard = self._heard, 0
         wanted = self._all
-        if heard >= STEADY:
+        if heard >= STEADY and self.channels == self._all:
             self._deaf_until = time.monotonic() + _DEAF
-        stays_deaf = self.channels != self._all and time.monotonic() < self._deaf_until
-        if self._line.stands_by and (heard >= STEADY or stays_deaf) and not self._needs_all():
+        if self._line.stands_by and time.monotonic() < self._deaf_until and not self._needs_all():
             wanted = self._all[:1] if self.place or (self.channels and not has_second) else ()
         if wanted != self.channels:
             script = "unlisten *;" + "".join(f"listen {one};" for one in wanted)

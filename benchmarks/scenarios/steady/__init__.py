@@ -296,7 +296,8 @@ def section(run: Run) -> str:
     compared = (
         f"The highest rate that pgqueuer sustains here is {figure(theirs.extra(RATE))} messages per second. At that "
         f"rate, our median wait is {ratio(ours.extra(MEDIAN), theirs.extra(MEDIAN))} times as long as pgqueuer's, and "
-        f"the 99th percentile {ratio(ours.extra(P99), theirs.extra(P99))} times."
+        f"the 99th percentile {ratio(ours.extra(P99), theirs.extra(P99))} times. pgqueuer is nearly saturated there, "
+        f"and its median wait is {figure(theirs.extra(MEDIAN))} ms. The table compares lower rates."
     )
     fairness = [
         [

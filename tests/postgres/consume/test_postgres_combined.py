@@ -166,15 +166,20 @@ async def test_a_former_member_claims_and_acknowledges_nothing(on):
     assert [row[0] for row in await on.rows("attempt")] == [1, 0]
 
 
-async def test_a_queue_with_many_dead_rows_claims_alone(on, monkeypatch):
+@pytest.mark.parametrize(("dead", "with_snapshot"), [(15000, False), (1000, True)])
+async def test_a_queue_with_many_dead_rows_claims_alone(on, database, monkeypatch, dead, with_snapshot):
     monkeypatch.setattr(combined, "_ALONE_PER_PAGE", 3600)
     sources, fetches = await waiting(on, 2, None)
+    reader = await database.connect()
+    if with_snapshot:
+        await reader.execute("begin isolation level repeatable read; select 1")
     await on.sql.execute(
-        "insert into streamfw.message (consumer, message_id, body) select 1, '', '' from generate_series(1, 15000); "
+        f"insert into streamfw.message (consumer, message_id, body) select 1, '', '' from generate_series(1, {dead}); "
         "delete from streamfw.message"
     )
     await arrive(on, sources, b"1")
     await fetches
+    await reader.close()
     await arrive(on, sources, b"2")
     assert [bodies(await fetch(source)) for source in sources] == [[b"2"]] * 2
     assert [source._share.used for source in sources] == [False, True]
@@ -189,3 +194,14 @@ async def test_a_server_that_counts_no_pages_gets_claims_by_range_starts(databas
         await arrive(on, sources, b"2")
         assert bodies(await fetch(sources[0])) == [b"2"]
         assert not sources[0]._share.used
+
+
+async def test_refused_counters_cause_one_warning(on, database, caplog):
+    sources, fetches = await waiting(on, 2, None)
+    await database.administer("revoke execute on function pg_stat_get_xact_blocks_fetched from public")
+    await arrive(on, sources, b"1")
+    assert [bodies(got) for got in await fetches] == [[b"1"]] * 2
+    for source in sources:
+        source._share._alone_until = 0.0
+    assert not any(source._share.is_open for source in sources)
+    assert caplog.text.count("each queue claims by itself") == 1

@@ -155,12 +155,12 @@ async def test_the_turn_goes_round(service, patient, monkeypatch):
 
 
 async def test_replicas_listen_again_some_time_after_the_traffic(service, patient):
-    first, *others = await service.start(3, "q")
+    _, *others = await service.start(3, "q")
     await service.until_deaf(others)
     for one in others:
         one.listener._turns._deaf_until = 0.0
         one.line.changed.set()
-    await eventually(lambda: all(one.listener._turns.channels == first.listener._turns.channels for one in others))
+    await eventually(lambda: all(one.listener._turns.channels == one.listener._channels for one in others))
 
 
 async def test_a_replica_that_keeps_failing_leaves_the_messages_to_another(service, patient):
