@@ -7,7 +7,7 @@ import pytest
 
 from tests.newcomer.blocks import Page
 
-from .conftest import HERE, in_the_soak, only
+from .conftest import HERE, OLD_PYTHON, in_the_soak, only
 from .surface import breaks
 
 pytestmark = pytest.mark.timeout(300)
@@ -37,7 +37,7 @@ walk(typer.main.get_command(program), "streamfw")
 
 def test_names_and_signatures(release):
     old = release.then(HERE / "surface.py", "early" if release.name in ("b6f9a05", "495befe") else "manual")
-    new = release.now(HERE / "surface.py", "-", stdin=old)
+    new = release.now(HERE / "surface.py", "-", stdin=old, python=OLD_PYTHON)  # libraries give some signatures
     assert len(json.loads(old)) > 1000
     known = ADAPTED + INTERNAL if release.name == "b6f9a05" else ()
     assert [one for one in breaks(json.loads(old), json.loads(new)) if not any(part in one for part in known)] == []
