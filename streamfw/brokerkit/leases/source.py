@@ -379,13 +379,15 @@ class TableSource(Source, Generic[Row]):
             self.wake()
 
     def _wake_for_returned(self) -> None:
+        has_retries = self._outcomes.ready or self._outcomes.soonest is not None
+        leaves_to_others = self._outcomes.released or (self._stopped and has_retries)
         if self._outcomes.ready:
             self._outcomes.ready = False
             self.wake()
         if self._outcomes.soonest is not None:
             after, self._outcomes.soonest = self._outcomes.soonest, None
             self.wake(after)
-        if self._outcomes.released:
+        if leaves_to_others:
             self._outcomes.released = False
             self._home.available(self.name)
 

@@ -163,6 +163,21 @@ async def test_replicas_listen_again_some_time_after_the_traffic(service, patien
     await eventually(lambda: all(one.listener._turns.channels == one.listener._channels for one in others))
 
 
+async def test_a_retry_that_is_stored_during_a_drain_wakes_another_replica(service, patient):
+    first, second = await service.start(2, "q", q={"backoff": Backoff(first=0.1, max=0.1)})
+    await service.send(SLOW)
+    first.fails = True
+
+    async def fail_after_the_takeover():
+        await eventually(lambda: second.place == "first" and second.rests)
+        first.go_on.set()
+
+    failing = asyncio.create_task(fail_after_the_takeover())
+    await first.exit.aclose()
+    await failing
+    await eventually(lambda: SLOW in second.seen)
+
+
 async def test_a_replica_that_keeps_failing_leaves_the_messages_to_another(service, patient):
     first, second = await service.start(2, "q", q={"backoff": Backoff(first=3600, max=3600)})
     for fails in (True, *[False] * 4) * 3:  # one in five is not yet many
