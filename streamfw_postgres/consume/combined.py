@@ -113,6 +113,12 @@ class Exchange:
                 self._flush()
         return await ack.answer
 
+    def hurry(self) -> None:
+        """Let the acknowledgements wait no longer."""
+        if self._acks:
+            self._acks_due = 0.0
+            self._wake()
+
     @property
     def _members(self) -> float:
         return self._poller.members if self._keyed else 1.0

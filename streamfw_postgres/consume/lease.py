@@ -28,7 +28,7 @@ class LeaseSource(QueueSource):
         return (self._caught_up or self._was_short) and self._share.is_open
 
     async def _claim(self, limit: int, max_bytes: int) -> Claimed[PostgresDelivery]:
-        share = self._share
+        share, open_before = self._share, len(self.out.rows)
         share.wanted, share.used = self._claims_from_beginning, False
         if self._shards is None:
             claimed = await self._claimer.claim(limit, max_bytes)
@@ -38,7 +38,13 @@ class LeaseSource(QueueSource):
         self._was_short = claimed.last
         keeps_up = share.used and (claimed.last or not claimed.some)
         self._caught_up = self._caught_up or keeps_up
-        self._messages.exchange = share.exchange if keeps_up and self._history is None else None
+        # A pump that is nearly full fetches again only after a settlement, so that must not wait for a claim.
+        has_room = 4 * (limit - len(claimed.deliveries)) >= limit + open_before
+        if keeps_up and has_room and self._history is None:
+            self._messages.exchange = share.exchange
+        elif self._messages.exchange is not None:
+            self._messages.exchange = None
+            share.exchange.hurry()
         if share.used and share.is_open:
             self._ticks.walk_was_short()
         if share.wanted and not share.used:  # the poll has relied on this claim to see all rows

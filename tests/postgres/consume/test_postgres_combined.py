@@ -93,6 +93,16 @@ async def test_a_locked_acknowledgement_holds_up_no_other_queue(on, order, monke
     assert await acks == [(), ()]
 
 
+async def test_an_acknowledgement_does_not_wait_while_its_pump_is_nearly_full(on):
+    (source,), fetches = await waiting(on, 1, None)
+    await arrive(on, [source], b"1")
+    (first,) = await fetches
+    await on.sql.execute(SILENT.replace("order by id", "cross join generate_series(1, 8)"), b"2", "k")
+    source.wake()
+    assert len(await fetch(source, 9)) == 8
+    assert await ack(source, first) == ()
+
+
 async def test_a_row_that_cannot_be_claimed_keeps_no_polls_going(on):
     _, fetches = await waiting(on, 1, None)
     await on.sql.execute(SILENT, b"1", "k")
