@@ -218,16 +218,16 @@ def _behind_the_position(case, ledger, item, earlier, later):
     older = [one for one in older if one.app == MAIN and one != item]
     failing = ledger.by_item("failed", MAIN).keys() - handled.keys()
     stops = [stop for kind in ("drained", "paused", "killed", "unblocked", "back") for stop in ledger.of(kind)]
+    # The batch that repeats the item counts only for a message that succeeds there for the first time.
+    successes = [run for one in older for run in handled.get(one, ()) if run is not later or run is handled[one][0]]
     for stop in stops:
-        if stop.replica in ("", earlier.replica) and earlier.place < stop.place:
-            successes = [run for one in older for run in handled.get(one, ())]
-            if failing & set(older) or any(
-                run.place > earlier.place
-                and run is not later
-                and (run.place > stop.place or run.replica != earlier.replica)
-                for run in successes
-            ):
-                return True
+        if stop.replica not in ("", earlier.replica) or stop.place <= earlier.place:
+            continue
+        if failing & set(older) or any(
+            run.place > earlier.place and (run.place > stop.place or run.replica != earlier.replica)
+            for run in successes
+        ):
+            return True
     return False
 
 
