@@ -302,9 +302,9 @@ def section(run: Run) -> str:
     fairness = [
         [
             f"handlers compute for {WORK} s, five times a second: messages that wait over {TOO_LATE} s",
-            *(figure(run.case(COMPUTING).extra(SHARE)), "10"),
+            figure(run.case(COMPUTING).extra(SHARE)),
         ],
-        ["the first fails every message: its share of the messages", figure(run.case(FAILING).extra(SHARE)), "50"],
+        ["the first fails every message: its share of the messages", figure(run.case(FAILING).extra(SHARE))],
     ]
     waits = [
         [reader, *(figure(run.case(f"the first is {state}: {reader}").extra(WAIT)) for state in FAULTS)]
@@ -320,5 +320,5 @@ def section(run: Run) -> str:
         "one begins after:"
     )
     after = markdown(["ms, if the first is", *FAULTS], waits)
-    fair = markdown(["four replicas", "per cent", "goal: at most"], fairness)
+    fair = markdown(["four replicas", "per cent"], fairness)
     return "\n".join([markdown(head, rows), wrapped(compared), fair, wrapped(more), after])
