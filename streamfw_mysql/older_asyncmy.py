@@ -29,7 +29,7 @@ _IN_CLEAR_TEXT: Final = (b"mysql_clear_password", b"dialog")
 _ASKS_FOR_KEY: Final = (b"\x01", b"\x02")  # of sha256_password and caching_sha2_password
 
 
-class _Before3(_Connection):  # type: ignore[misc]
+class _Before3(_Connection):  # type: ignore[misc]  # no stubs describe 0.2
     def __init__(self, *, enable_cleartext_plugin: bool, **options: Any) -> None:
         super().__init__(**options)
         self._secure = options["ssl"] is not None  # or it encrypts the password twice, which the server refuses
@@ -65,7 +65,7 @@ class _Before3(_Connection):  # type: ignore[misc]
             self.server_status = self._result.server_status
 
 
-class _PacketWithState(_Packet):  # type: ignore[misc]
+class _PacketWithState(_Packet):  # type: ignore[misc]  # no stubs describe 0.2
     def raise_for_error(self) -> None:
         try:
             super().raise_for_error()

@@ -84,7 +84,7 @@ class _DishkaScopes(Component):
     def _below(self) -> Iterator[Registry]:
         registry = self._container.registry
         if not hasattr(registry, "child_registry"):  # in older versions, the container has them all
-            yield from self._container.child_registries  # type: ignore[attr-defined]
+            yield from self._container.child_registries  # type: ignore[attr-defined]  # only in older dishka
             return
         while registry.child_registry is not None:
             registry = registry.child_registry

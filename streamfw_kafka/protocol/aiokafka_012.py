@@ -73,12 +73,12 @@ SaslAuthenticateRequest = _request(admin.SaslAuthenticateRequest[:2])
 SaslHandShakeRequest = _request(admin.SaslHandShakeRequest[:2])
 
 
-class MetadataRequest(Request[metadata.MetadataRequest[4:6]]):  # type: ignore[misc]
+class MetadataRequest(Request[metadata.MetadataRequest[4:6]]):  # type: ignore[misc]  # the base is computed
     def __init__(self, topics: Sequence[str] | None, allow_auto_topic_creation: bool = True) -> None:
         super().__init__(topics, allow_auto_topic_creation)
 
 
-class ProduceRequest(Request[produce.ProduceRequest[3:8]]):  # type: ignore[misc]
+class ProduceRequest(Request[produce.ProduceRequest[3:8]]):  # type: ignore[misc]  # the base is computed
     def __init__(self, transactional_id: str | None, required_acks: int, timeout: int, topics: object) -> None:
         super().__init__(transactional_id, required_acks, timeout)
         self._topics = topics  # `link` splits them
@@ -87,7 +87,7 @@ class ProduceRequest(Request[produce.ProduceRequest[3:8]]):  # type: ignore[misc
         return struct(*self._fields, self._topics)
 
 
-class Connection(AIOKafkaConnection):  # type: ignore[misc]
+class Connection(AIOKafkaConnection):  # type: ignore[misc]  # aiokafka has no types
     """A connection that asks its node for the versions, and also sends a `Request`."""
 
     def __init__(self, *arguments: object, **options: object) -> None:

@@ -77,7 +77,7 @@ class Connector:
     async def reconnect(
         self, host: str, port: int, timeout: float, on_close: Callable[[Link, CloseReason], None]
     ) -> Link:
-        """Like `connect`, for a client of aiokafka, which tries again and again and tells nobody. Logs an outage."""
+        """Like `connect`, but logs an outage. A client of aiokafka repeats failed connections without raising."""
         node = f"{host}:{port}"
         outage = self._outages.setdefault(node, Trouble(log, f"Kafka: connecting to {node}"))
         try:

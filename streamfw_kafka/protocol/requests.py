@@ -70,4 +70,4 @@ if TYPE_CHECKING or hasattr(api, "RequestStruct"):
         return MetadataRequest(request._topics, allow_auto_topic_creation=False)
 
 else:
-    from .aiokafka_012 import *  # noqa: F403
+    from .aiokafka_012 import *  # noqa: F403 - the same names, for aiokafka 0.12

@@ -87,14 +87,14 @@ class Echo:
         self._is_due = False
 
     def begin(self, members: float = 1.0) -> None:
-        """Begin anew, unless the first look is still to come. If several `members` look, each looks less often."""
+        """Restart with the shortest pause, unless that one is running. Pauses grow with the number of `members`."""
         if not self._is_due:
             self._members = members
             self._look_in(members * _FIRST_ECHO)
             self._is_due = True
 
     def soon(self, members: float) -> None:
-        """Begin anew with the second look, unless the next one comes before that."""
+        """Restart with the second shortest pause, unless a look is due sooner."""
         pause = 4 * members * _FIRST_ECHO
         if self._timer is None or self._timer.when() > asyncio.get_running_loop().time() + pause:
             self._look_in(pause)

@@ -89,7 +89,7 @@ class Line:
             self.leave()
 
     def leave(self) -> None:
-        """Answer wake-ups, and join anew after a while."""
+        """Leave the line: answer wake-ups from now on, and join again after `JOINS_AFTER` seconds."""
         self.joins_at = time.monotonic() + JOINS_AFTER
         self.seen(another_is_first=False, has_others=False)
         self.changed.set()

@@ -36,7 +36,7 @@ class Replica:
                 if number == SLOW:
                     await self.go_on.wait()
                 if number == COMPUTES:
-                    time.sleep(0.15)  # noqa: ASYNC251
+                    time.sleep(0.15)  # noqa: ASYNC251 - a handler that blocks is the input
                 if self.fails:
                     raise OSError("the disk is full")
 
