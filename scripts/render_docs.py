@@ -27,18 +27,18 @@ from streamfw.broker import Broker, Order, Subscription
 from streamfw.cli.calls import REFUSED, providers
 from streamfw.cli.commands import make_program
 from streamfw.config.settings import Settings, SubscriberSettings
-from streamfw.inbox.marks import MarkStore
-from streamfw.limit import RateStore
+from streamfw.contracts.limits import RateStore
+from streamfw.contracts.store.marks import MarkStore
+from streamfw.contracts.store.relays import RelayStore
+from streamfw.contracts.store.schedules import ScheduleStore
+from streamfw.contracts.store.sql import SqlStore
+from streamfw.contracts.store.tracked import TrackedStore
+from streamfw.contracts.store.transactions import Transactions
+from streamfw.features.shared.contracts import JournalStore, Logs
+from streamfw.features.sqs.contracts import SqsStore
 from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.differences import DIFFERENCES, USUAL
 from streamfw.observe.promises import EXCEPTIONS, PROMISES, Exemption, Facts, exceptions
-from streamfw.outbox.relay_registry import RelayStore
-from streamfw.outbox.tracked_messages import TrackedStore
-from streamfw.scheduling.store import ScheduleStore
-from streamfw.shared.contracts import JournalStore, Logs
-from streamfw.sqs.contracts import SqsStore
-from streamfw.store.sql import SqlStore
-from streamfw.store.transactions import Transactions
 from streamfw_kafka import KafkaBroker, Topic
 from streamfw_kafka.settings import Settings as KafkaSettings
 from streamfw_mysql import MySqlBroker

@@ -29,20 +29,20 @@ from .deprecated import imports as _released
 
 if _typing.TYPE_CHECKING:
     from .app import App
-    from .declaration import Batch, SharedCommit, subscriber
+    from .brokerkit.own_tables.options import QueueTable
+    from .contracts.limits import Limit
+    from .engine.publishing.publisher import Publisher
+    from .engine.publishing.sync_publisher import SyncPublisher
     from .errors import PartialFailure, PublishError, StreamError
-    from .limit import Limit
+    from .features.scheduling.decorators import cron, every
+    from .features.shared.options import Shared
     from .message import TOMBSTONE, Headers, Message, MessageBatch, Outgoing
-    from .middleware import Middleware, Next, NextPublish, PublishMiddleware
     from .orm.current import current_transaction
     from .outcome import Ack, Backoff, DeadLetter, Drop, Outcome, Retry
-    from .parameters import Attempt, Borrowed, DeliveryField, Header, LastAttempt, State, UnitConnection
-    from .publishing.publisher import Publisher
-    from .publishing.sync_publisher import SyncPublisher
-    from .router import Router
-    from .scheduling.decorators import cron, every
-    from .shared.options import Shared
-    from .tables.options import QueueTable
+    from .vocabulary.declaration import Batch, SharedCommit, subscriber
+    from .vocabulary.middleware import Middleware, Next, NextPublish, PublishMiddleware
+    from .vocabulary.parameters import Attempt, Borrowed, DeliveryField, Header, LastAttempt, State, UnitConnection
+    from .vocabulary.router import Router
 
 __all__ = [
     "TOMBSTONE",
@@ -90,18 +90,18 @@ _NAMES = {
     "app": "App",
     "errors": "PartialFailure PublishError StreamError",
     "message": "TOMBSTONE Headers Message MessageBatch Outgoing",
-    "middleware": "Middleware Next NextPublish PublishMiddleware",
+    "vocabulary.middleware": "Middleware Next NextPublish PublishMiddleware",
     "outcome": "Ack Backoff DeadLetter Drop Outcome Retry",
-    "parameters": "Attempt Borrowed DeliveryField Header LastAttempt State UnitConnection",
-    "publishing.publisher": "Publisher",
-    "publishing.sync_publisher": "SyncPublisher",
-    "router": "Router",
+    "vocabulary.parameters": "Attempt Borrowed DeliveryField Header LastAttempt State UnitConnection",
+    "engine.publishing.publisher": "Publisher",
+    "engine.publishing.sync_publisher": "SyncPublisher",
+    "vocabulary.router": "Router",
     "orm.current": "current_transaction",
-    "declaration": "Batch SharedCommit subscriber",
-    "limit": "Limit",
-    "shared.options": "Shared",
-    "tables.options": "QueueTable",
-    "scheduling.decorators": "cron every",
+    "vocabulary.declaration": "Batch SharedCommit subscriber",
+    "contracts.limits": "Limit",
+    "features.shared.options": "Shared",
+    "brokerkit.own_tables.options": "QueueTable",
+    "features.scheduling.decorators": "cron every",
 }
 _MODULES = {name: module for module, names in _NAMES.items() for name in names.split()}
 _released.install()

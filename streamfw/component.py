@@ -26,10 +26,11 @@ from typing import Any, Protocol
 
 import msgspec
 
+from streamfw.vocabulary.middleware import Middleware, PublishMiddleware
+
 from .broker import Broker, Capabilities, Connection, Health, Subscription
 from .errors import PublishError
 from .message import Message, Outgoing
-from .middleware import Middleware, PublishMiddleware
 from .outcome import Outcome
 
 __all__ = ["Component", "ComponentUse", "RunningApp", "UsingSubscriber"]

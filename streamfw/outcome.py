@@ -14,6 +14,10 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from streamfw.errors.commits import refusal_behind
+from streamfw.errors.publishes import lacks_right, never_succeeds
+from streamfw.errors.tracebacks import place_of, summary_of, traceback_of
+
 from .errors import (
     Blocked,
     BrokerError,
@@ -24,9 +28,6 @@ from .errors import (
     StreamError,
     Unavailable,
 )
-from .failures.commits import refusal_behind
-from .failures.publishes import lacks_right, never_succeeds
-from .failures.tracebacks import place_of, summary_of, traceback_of
 from .message import ERROR_PLACE, TRACEBACK, Message
 from .util.printable import error_text, one_line
 

@@ -10,11 +10,11 @@ from inspect import isawaitable
 from typing import Final
 
 from streamfw.broker import UnitOfWork
+from streamfw.contracts.store.watch import Step
 from streamfw.errors import BrokerRefused, PublishError, Rejected
-from streamfw.failures.endings import ends_app
-from streamfw.failures.publishes import TransactionFailed
+from streamfw.errors.endings import ends_app
+from streamfw.errors.publishes import TransactionFailed
 from streamfw.message import Outgoing
-from streamfw.store.watch import Step
 from streamfw.util.contexts import apart
 
 __all__ = [

@@ -7,7 +7,7 @@ try:
 except ImportError as error:
     raise ImportError("streamfw_kafka needs aiokafka: pip install 'streamfw[kafka]'", name="aiokafka") from error
 
-from streamfw.parameters import DeliveryField, UnitConnection
+from streamfw.vocabulary.parameters import DeliveryField, UnitConnection
 
 from .broker import KafkaBroker
 from .topic import Topic

@@ -7,9 +7,9 @@ from collections.abc import Iterable
 import msgspec
 
 from streamfw.broker import Broker, Capabilities, Connection, Subscription
-from streamfw.brokerkit.addresses import address_of_url
 from streamfw.brokerkit.secrets import Password
-from streamfw.shared.options import Shared
+from streamfw.features.shared.options import Shared
+from streamfw.util.addresses import address_of_url
 
 from .connection import KafkaConnection, subscription_mistakes
 from .settings import Compression, Isolation, Partitioner, Sasl, Settings, parsed

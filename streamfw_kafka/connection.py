@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 
-from streamfw.administration import (
+from streamfw.broker import REPLY_PREFIX, Connection, DeadLetters, Health, Position, QueueStatus, Source, Subscription
+from streamfw.contracts.administration import (
     Administration,
     Detail,
     Details,
@@ -15,10 +16,9 @@ from streamfw.administration import (
     Retrying,
     RetryingMessage,
 )
-from streamfw.broker import REPLY_PREFIX, Connection, DeadLetters, Health, Position, QueueStatus, Source, Subscription
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, PublishError
+from streamfw.features.shared.options import Shared
 from streamfw.message import Message, Outgoing
-from streamfw.shared.options import Shared
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.admin.dead_letters import KafkaDeadLetters
 from streamfw_kafka.admin.group_status import GroupStatus, lag_detail, read_status

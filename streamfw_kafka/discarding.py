@@ -8,11 +8,11 @@ from typing import Final
 from aiokafka import TopicPartition
 from aiokafka.errors import UnknownMemberIdError
 
-from streamfw.administration import PORTION, Portion, Removal
 from streamfw.broker import Subscription
+from streamfw.contracts.administration import PORTION, Portion, Removal
 from streamfw.errors import BrokerError, Unsupported
-from streamfw.shared.contracts import is_for
-from streamfw.shared.discarding import Publish
+from streamfw.features.shared.contracts import is_for
+from streamfw.features.shared.discarding import Publish
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.admin.group_status import SELECTIVE
 from streamfw_kafka.admin.mirrors import SUFFIX, in_use, read_mirrors

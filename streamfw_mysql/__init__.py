@@ -7,8 +7,8 @@ try:
 except ImportError as error:
     raise ImportError("streamfw_mysql needs asyncmy: pip install 'streamfw[mysql]'", name="asyncmy") from error
 
-from streamfw.parameters import UnitConnection
-from streamfw.tables import QueueTable
+from streamfw.brokerkit.own_tables import QueueTable
+from streamfw.vocabulary.parameters import UnitConnection
 
 from .broker import MySqlBroker, migrate
 from .queue import Queue

@@ -8,16 +8,16 @@ from typing import Any
 import msgspec
 
 from streamfw.broker import Broker, Capabilities, Connection, Subscription, UnitOfWork
+from streamfw.brokerkit.own_tables.decoding import RowBodies
+from streamfw.brokerkit.own_tables.locked import LONGEST_CLAIM
+from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.brokerkit.own_tables.routes import RoutesTables, TableRoutes
 from streamfw.brokerkit.secrets import Password
+from streamfw.brokerkit.sql.connection import name_mistakes
+from streamfw.brokerkit.sql.inserts import Inserts
+from streamfw.brokerkit.sql.queues import Queues
+from streamfw.contracts.store.transactions import CallerTransactions
 from streamfw.outbox.store import OutboxSources
-from streamfw.sql.connection import name_mistakes
-from streamfw.sql.inserts import Inserts
-from streamfw.sql.queues import Queues
-from streamfw.store.transactions import CallerTransactions
-from streamfw.tables.decoding import RowBodies
-from streamfw.tables.locked import LONGEST_CLAIM
-from streamfw.tables.options import QueueTable
-from streamfw.tables.routes import RoutesTables, TableRoutes
 
 from .callers import CallerTransaction
 from .catalog import publishers_layout

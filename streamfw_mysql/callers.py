@@ -6,18 +6,18 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
+from streamfw.brokerkit.own_tables.routes import Answers
+from streamfw.brokerkit.sql.connection import SqlConnection, check_format
+from streamfw.brokerkit.sql.database import Record, Session, Work
+from streamfw.brokerkit.sql.inserts import Inserts
+from streamfw.brokerkit.sql.jobs import SqlRecords
+from streamfw.brokerkit.store.caller_unit import CallerUnit, Committed
+from streamfw.contracts.store.jobs import Records
+from streamfw.contracts.store.transactions import Transactions
 from streamfw.errors import BrokerError, BrokerRefused, PublishError
 from streamfw.message import Outgoing
 from streamfw.orm.drivers import needs_transaction, no_transaction
 from streamfw.outcome import Outcome
-from streamfw.sql.connection import SqlConnection, check_format
-from streamfw.sql.database import Record, Session, Work
-from streamfw.sql.inserts import Inserts
-from streamfw.sql.jobs import SqlRecords
-from streamfw.store.caller_unit import CallerUnit, Committed
-from streamfw.store.jobs import Records
-from streamfw.store.transactions import Transactions
-from streamfw.tables.routes import Answers
 
 from .database import MySqlDatabase
 from .dialect import MySqlDialect

@@ -10,14 +10,14 @@ from itertools import dropwhile
 from typing import Final, cast
 
 from streamfw.broker import Subscription
+from streamfw.brokerkit.own_tables import rules
+from streamfw.brokerkit.own_tables.decoding import RowBodies
+from streamfw.brokerkit.own_tables.facts import Index, Reference, TableFacts
+from streamfw.brokerkit.own_tables.options import WRITTEN, QueueTable
+from streamfw.brokerkit.own_tables.placeholders import filled
+from streamfw.brokerkit.sql.database import Session
+from streamfw.brokerkit.sql.own_layout import OwnLayout
 from streamfw.errors import BrokerRefused
-from streamfw.sql.database import Session
-from streamfw.sql.own_layout import OwnLayout
-from streamfw.tables import rules
-from streamfw.tables.decoding import RowBodies
-from streamfw.tables.facts import Index, Reference, TableFacts
-from streamfw.tables.options import WRITTEN, QueueTable
-from streamfw.tables.placeholders import filled
 
 from .columns import FACTS, TypedColumn
 from .database import MySqlDatabase

@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Final
 
-from streamfw.bodies.row_types import Wanted
-from streamfw.sql.database import Record
-from streamfw.sql.own_columns import OwnColumn, duration_in
-from streamfw.tables.facts import ColumnFacts, Kind
+from streamfw.brokerkit.own_tables.facts import ColumnFacts, Kind
+from streamfw.brokerkit.sql.database import Record
+from streamfw.brokerkit.sql.own_columns import OwnColumn, duration_in
+from streamfw.codec.row_types import Wanted
 
 from .dialect import MySqlDialect, literal
 

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from streamfw.broker import Subscription
+from streamfw.brokerkit.own_tables.decoding import RowBodies
+from streamfw.brokerkit.own_tables.source import RowSource
+from streamfw.brokerkit.sql.connection import SqlConnection
+from streamfw.brokerkit.sql.inserts import Inserts
+from streamfw.brokerkit.sql.own_layout import OwnLayout
+from streamfw.brokerkit.sql.rows import SqlRows
+from streamfw.brokerkit.sql.schema import statements
+from streamfw.contracts.store.sql import SqlStore
 from streamfw.errors import BrokerRefused
-from streamfw.sql.connection import SqlConnection
-from streamfw.sql.inserts import Inserts
-from streamfw.sql.own_layout import OwnLayout
-from streamfw.sql.rows import SqlRows
-from streamfw.sql.schema import statements
-from streamfw.store.sql import SqlStore
-from streamfw.tables.decoding import RowBodies
-from streamfw.tables.source import RowSource
 
 from .catalog import subscribers_layout
 from .database import MySqlDatabase

@@ -19,10 +19,10 @@ from typing import Final, TypeVar
 
 from streamfw.brokerkit.leases.table import Failure
 from streamfw.brokerkit.leases.term import term_of
+from streamfw.brokerkit.sql.database import Database, Work
+from streamfw.contracts.store.transactions import Terms
+from streamfw.contracts.store.watch import SilenceCheck
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
-from streamfw.sql.database import Database, Work
-from streamfw.store.transactions import Terms
-from streamfw.store.watch import SilenceCheck
 
 from .dialect import MySqlDialect, dialect_of
 from .errors import DEADLOCK, Lost, failure, number
@@ -92,7 +92,7 @@ class MySqlDatabase(Database):
             self.shared.give(link)
 
     async def connect(self, blocking: bool) -> object:
-        """See `streamfw.store.sql.Origin`."""
+        """See `streamfw.contracts.store.sql.Origin`."""
         link = await self.login.connect(f"wait_timeout = {_HANDLERS_IDLE}, autocommit = 0")
         if not blocking:
             return link.driver

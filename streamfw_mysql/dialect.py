@@ -12,7 +12,7 @@ from datetime import date, datetime, timedelta
 from decimal import Decimal
 from typing import Any, Final
 
-from streamfw.sql.database import Dialect
+from streamfw.brokerkit.sql.database import Dialect
 
 from .errors import number, refuses_row
 

@@ -8,10 +8,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, cast
 
+from streamfw.contracts.store.sql import in_thread
 from streamfw.errors import Unsupported
 from streamfw.orm import base as orm
 from streamfw.orm.drivers import Caller, callers_of, value_of
-from streamfw.store.sql import in_thread
 
 from .errors import READ_ONLY, Lost, is_lost, number, translated
 from .link import Result

@@ -13,8 +13,8 @@ from asyncmy.errors import MySQLError
 
 from streamfw.brokerkit.leases.table import Failure
 from streamfw.brokerkit.secrets import certificate_alert
+from streamfw.brokerkit.store.conflicts import MYSQL_CONFLICTS, mysql_number
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, TooLarge, UnknownRefusal
-from streamfw.store.conflicts import MYSQL_CONFLICTS, mysql_number
 from streamfw.util.printable import one_line
 
 __all__ = [

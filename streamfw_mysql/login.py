@@ -13,8 +13,8 @@ from asyncmy.constants import CLIENT
 from asyncmy.version import __VERSION__
 
 from streamfw.brokerkit.secrets import SecretUnavailable, current_tls
+from streamfw.contracts.store.sql import in_thread
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
-from streamfw.store.sql import in_thread
 
 from .errors import DRIVER_ERRORS, Lost, refuses_login, translated
 from .link import Decoding, Link

@@ -6,11 +6,11 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final, cast
 
 from streamfw.brokerkit import header_column
+from streamfw.brokerkit.sql.database import Dialect, Session
+from streamfw.brokerkit.sql.inserts import Inserts
+from streamfw.brokerkit.sql.queues import Queues
 from streamfw.errors import PublishError, TooLarge
 from streamfw.message import Outgoing
-from streamfw.sql.database import Dialect, Session
-from streamfw.sql.inserts import Inserts
-from streamfw.sql.queues import Queues
 
 from .session import MySqlSession
 

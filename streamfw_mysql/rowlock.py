@@ -1,4 +1,4 @@
-"""The row lock form. See `streamfw.tables.locked`."""
+"""The row lock form. See `streamfw.brokerkit.own_tables.locked`."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from streamfw.broker import Delivery, Settlement, Subscription
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.leases.source import Home
 from streamfw.brokerkit.leases.table import DONE, Ending
+from streamfw.brokerkit.own_tables.locked import LockedSource
+from streamfw.brokerkit.own_tables.rows import Spared, TableRow
+from streamfw.brokerkit.sql.database import Session
+from streamfw.brokerkit.sql.queues import Queues
+from streamfw.brokerkit.sql.rows import SqlRows
+from streamfw.brokerkit.sql.units import SqlUnit
+from streamfw.contracts.store.transactions import Terms
 from streamfw.errors import BrokerError, BrokerRefused, LeaseLost
 from streamfw.outcome import Ack, Outcome
-from streamfw.sql.database import Session
-from streamfw.sql.queues import Queues
-from streamfw.sql.rows import SqlRows
-from streamfw.sql.units import SqlUnit
-from streamfw.store.transactions import Terms
-from streamfw.tables.locked import LockedSource
-from streamfw.tables.rows import Spared, TableRow
 
 from .database import MySqlDatabase
 from .settings import Form, Settings

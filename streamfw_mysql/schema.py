@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from streamfw.brokerkit.sql.connection import check_format
+from streamfw.brokerkit.sql.database import Session
+from streamfw.brokerkit.sql.schema import statements
 from streamfw.errors import BrokerRefused, BrokerUnavailable
-from streamfw.sql.connection import check_format
-from streamfw.sql.database import Session
-from streamfw.sql.schema import statements
 
 from .database import MySqlDatabase
 from .errors import number

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import cache
 from typing import Final, TypeAlias
 
-from streamfw.sql.database import SECOND, Record
+from streamfw.brokerkit.sql.database import SECOND, Record
 
 from .dialect import filled
 from .link import Link, Result

@@ -10,12 +10,12 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final, Literal, TypeAlias
 from urllib.parse import quote
 
-from streamfw.brokerkit.addresses import address
 from streamfw.brokerkit.leases.rows import LONGEST, SHORTEST
 from streamfw.brokerkit.option_errors import refuse
 from streamfw.brokerkit.secrets import Password, Secret
 from streamfw.brokerkit.spelling import clean_url
 from streamfw.brokerkit.urls import BrokerOptions, UrlReader, range_mistakes, tls_context
+from streamfw.util.addresses import address
 
 __all__ = ["DRIVERS", "Form", "Settings", "SslMode", "parsed"]
 

@@ -16,11 +16,11 @@ from contextlib import nullcontext, suppress
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from streamfw.brokerkit.sql.database import Work
+from streamfw.brokerkit.store.time_limits import limit_reached
+from streamfw.contracts.store.sql import Lender, Loan
+from streamfw.contracts.store.watch import StatementWatch
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
-from streamfw.sql.database import Work
-from streamfw.store.sql import Lender, Loan
-from streamfw.store.time_limits import limit_reached
-from streamfw.store.watch import StatementWatch
 
 from .drivers import LentLink
 from .errors import DRIVER_ERRORS, number

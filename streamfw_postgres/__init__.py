@@ -11,9 +11,9 @@ try:
 except ImportError as error:
     raise ImportError("streamfw_postgres needs asyncpg: pip install 'streamfw[postgres]'", name="asyncpg") from error
 
+from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.change import Change
-from streamfw.parameters import UnitConnection
-from streamfw.tables import QueueTable
+from streamfw.vocabulary.parameters import UnitConnection
 from streamfw_postgres.admin.status import QueueStatus, Status, TableStatus
 
 from .broker import PostgresBroker, migrate

@@ -1,4 +1,4 @@
-"""The address of a Postgres database; see `streamfw.brokerkit.addresses`."""
+"""The address of a Postgres database; see `streamfw.util.addresses`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
-from streamfw.brokerkit.addresses import address
+from streamfw.util.addresses import address
 from streamfw_postgres.sessions.database import EMBEDDED
 
 __all__ = ["address_of_dsn", "database_address", "servers_of_dsn"]

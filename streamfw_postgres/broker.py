@@ -9,18 +9,18 @@ from typing import Any
 
 import msgspec
 
-from streamfw.bodies.row_types import Wanted
 from streamfw.broker import Broker, Capabilities, Connection, Subscription, UnitOfWork
-from streamfw.brokerkit.cancellation import to_its_end
+from streamfw.brokerkit.own_tables import QueueTable
+from streamfw.brokerkit.own_tables.decoding import RowBodies
+from streamfw.brokerkit.own_tables.routes import Reader, RoutesTables, TableRoutes
 from streamfw.brokerkit.secrets import Password
+from streamfw.codec.row_types import Wanted
 from streamfw.component import Component
+from streamfw.contracts.store.transactions import CallerTransactions
 from streamfw.deprecated.contracts import released_flags
+from streamfw.features.shared.options import Shared
 from streamfw.outbox.store import OutboxSlots, OutboxSources
-from streamfw.shared.options import Shared
-from streamfw.store.transactions import CallerTransactions
-from streamfw.tables import QueueTable
-from streamfw.tables.decoding import RowBodies
-from streamfw.tables.routes import Reader, RoutesTables, TableRoutes
+from streamfw.util.cancellation import to_its_end
 from streamfw_postgres.publish.emit_slots import EmitSlots
 from streamfw_postgres.publish.statements import PublishStatements
 from streamfw_postgres.rowlock.source import LONGEST_CLAIM

@@ -22,12 +22,12 @@ from streamfw.brokerkit.option_errors import WrongOptions
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.change import Operation
 from streamfw.component import Component, RunningApp
-from streamfw.declaration import Batch
+from streamfw.contracts.subscription import Subscription
 from streamfw.errors import Blocked, BrokerError, PublishError, Rejected, TooLarge
-from streamfw.failures.publishes import is_final
+from streamfw.errors.publishes import is_final
 from streamfw.message import TOMBSTONE, Message, Outgoing
 from streamfw.outcome import Backoff, DeadLetter, Outcome, Retry
-from streamfw.subscription import Subscription
+from streamfw.vocabulary.declaration import Batch
 
 from .broker import PostgresBroker, migrate
 from .connection import PostgresConnection

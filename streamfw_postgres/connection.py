@@ -16,18 +16,18 @@ from streamfw.brokerkit.combining import Combined
 from streamfw.brokerkit.leases.line import Line
 from streamfw.brokerkit.leases.suspects import Neighbour
 from streamfw.brokerkit.leases.term import term_of
+from streamfw.brokerkit.own_tables import QueueTable
+from streamfw.brokerkit.own_tables.decoding import RowBodies
+from streamfw.brokerkit.own_tables.groups import DatabaseGroups
+from streamfw.brokerkit.own_tables.locked import LockedSource
+from streamfw.brokerkit.own_tables.routes import TableRoutes
+from streamfw.brokerkit.own_tables.source import RowSource
+from streamfw.contracts.store.few_connections import FewConnections, Purpose
+from streamfw.contracts.store.transactions import Transactions
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable, PublishError
+from streamfw.features.shared.options import Shared
 from streamfw.message import Outgoing
 from streamfw.outbox.store import Emitting
-from streamfw.shared.options import Shared
-from streamfw.store.few_connections import FewConnections, Purpose
-from streamfw.store.transactions import Transactions
-from streamfw.tables import QueueTable
-from streamfw.tables.decoding import RowBodies
-from streamfw.tables.groups import DatabaseGroups
-from streamfw.tables.locked import LockedSource
-from streamfw.tables.routes import TableRoutes
-from streamfw.tables.source import RowSource
 from streamfw_postgres.advisory.locks import AdvisoryLocks
 from streamfw_postgres.advisory.source import AdvisorySource
 from streamfw_postgres.consume.combined import Exchanges

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from streamfw.broker import Subscription
-from streamfw.shared.options import Shared
-from streamfw.tables import QueueTable
+from streamfw.brokerkit.own_tables import QueueTable
+from streamfw.features.shared.options import Shared
 from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 

@@ -18,8 +18,8 @@ from typing import Any, Final, TypeVar
 import asyncpg
 
 from streamfw.brokerkit.secrets import Password, Secret
+from streamfw.contracts.store.offsets import Bookmark, OffsetStore, Place
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable, redact
-from streamfw.store.offsets import Bookmark, OffsetStore, Place
 
 from .errors import DRIVER_ERRORS
 from .sessions.login import Login

@@ -9,7 +9,7 @@ import msgspec
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.rows import lease_mistakes
-from streamfw.tables.options import Form, QueueTable
+from streamfw.brokerkit.own_tables.options import Form, QueueTable
 
 from .history.tables import History
 

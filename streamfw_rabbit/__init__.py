@@ -7,9 +7,9 @@ try:
 except ImportError as error:
     raise ImportError("streamfw_rabbit needs aiormq: pip install 'streamfw[rabbit]'", name="aiormq") from error
 
+from streamfw.contracts.store.offsets import MemoryOffsets
 from streamfw.deprecated.imports import keep_names
-from streamfw.parameters import DeliveryField
-from streamfw.store.offsets import MemoryOffsets
+from streamfw.vocabulary.parameters import DeliveryField
 from streamfw_rabbit.amqp.channel import Properties
 from streamfw_rabbit.stream.server_offsets import ServerOffsets
 from streamfw_rabbit.stream.stream import Stream

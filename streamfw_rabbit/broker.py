@@ -10,8 +10,8 @@ from urllib.parse import quote
 import msgspec
 
 from streamfw.broker import Broker, Capabilities, Connection, Subscription
-from streamfw.brokerkit.addresses import address
 from streamfw.brokerkit.secrets import Password
+from streamfw.util.addresses import address
 from streamfw_rabbit.publish.routing import REPLY_TO
 from streamfw_rabbit.stream.stream import Stream, capabilities_of_stream, has_notes
 from streamfw_rabbit.topology.declarations import group_queue, retries

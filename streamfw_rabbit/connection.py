@@ -7,8 +7,8 @@ import math
 from collections.abc import AsyncIterator, Coroutine, Sequence
 from typing import Any, Final
 
-from streamfw.administration import Administration, Discarding, Portion, Removal, Retrying, RetryingMessage
 from streamfw.broker import REPLY_PREFIX, Connection, DeadLetters, Health, QueueStatus, Source, Subscription
+from streamfw.contracts.administration import Administration, Discarding, Portion, Removal, Retrying, RetryingMessage
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, PublishError
 from streamfw.message import Message, Outgoing
 from streamfw_rabbit.admin.dead_letters import RabbitDeadLetters

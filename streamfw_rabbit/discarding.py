@@ -12,8 +12,8 @@ from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Final
 
-from streamfw.administration import PORTION, Portion, Removal
 from streamfw.broker import Subscription
+from streamfw.contracts.administration import PORTION, Portion, Removal
 from streamfw.message import Message
 from streamfw_rabbit.admin.dead_letters import Table, Taken, message_of
 from streamfw_rabbit.admin.queues import queue_name, status_of

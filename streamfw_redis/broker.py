@@ -8,8 +8,8 @@ from urllib.parse import quote
 import msgspec
 
 from streamfw.broker import Broker, Capabilities, Connection, Subscription
-from streamfw.brokerkit.addresses import address
 from streamfw.brokerkit.secrets import Password
+from streamfw.util.addresses import address
 
 from .connection import RedisConnection, subscription_mistakes
 from .consume.channel import Channel

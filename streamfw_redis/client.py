@@ -18,8 +18,8 @@ from typing import Any, Final
 
 from hiredis import ReplyError
 
-from streamfw.brokerkit.cancellation import ended
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable, UnknownRefusal
+from streamfw.util.cancellation import ended
 
 from .errors import Cut, NotWriting, Oversized, answered
 from .layout import LUA, SHARED_KEYS

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterable, Sequence
 
-from streamfw.administration import (
+from streamfw.broker import REPLY_PREFIX, Connection, Health, Source, Subscription
+from streamfw.contracts.administration import (
     Administration,
     DeadLetters,
     Discarding,
@@ -15,10 +16,9 @@ from streamfw.administration import (
     Retrying,
     RetryingMessage,
 )
-from streamfw.broker import REPLY_PREFIX, Connection, Health, Source, Subscription
-from streamfw.brokerkit.cancellation import ended, to_its_end
 from streamfw.errors import BrokerError, BrokerRefused, PublishError
 from streamfw.message import Message, Outgoing
+from streamfw.util.cancellation import ended, to_its_end
 
 from .admin import queues, retries
 from .admin.dead_letters import RedisDeadLetters

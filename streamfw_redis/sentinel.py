@@ -12,9 +12,9 @@ import logging
 
 import hiredis
 
-from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw.util.cancellation import ended
 
 from .login import Place, log_in, shown
 from .settings import Settings

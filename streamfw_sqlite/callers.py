@@ -11,17 +11,17 @@ from contextlib import closing
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from streamfw.brokerkit.sql.connection import SqlConnection, check_format
+from streamfw.brokerkit.sql.database import Session, Work
+from streamfw.brokerkit.sql.jobs import SqlRecords
+from streamfw.brokerkit.sql.queues import Queues
+from streamfw.brokerkit.store.caller_unit import CallerUnit, Committed
+from streamfw.contracts.store.jobs import Records
+from streamfw.contracts.store.transactions import Transactions
 from streamfw.errors import BrokerError, BrokerRefused, PublishError, Unsupported
 from streamfw.message import Outgoing
 from streamfw.orm.drivers import callers_of, no_transaction
 from streamfw.outcome import Outcome
-from streamfw.sql.connection import SqlConnection, check_format
-from streamfw.sql.database import Session, Work
-from streamfw.sql.jobs import SqlRecords
-from streamfw.sql.queues import Queues
-from streamfw.store.caller_unit import CallerUnit, Committed
-from streamfw.store.jobs import Records
-from streamfw.store.transactions import Transactions
 
 from .connection import migrate
 from .private import Aiosqlite, is_aiosqlite

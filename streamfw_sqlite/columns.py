@@ -8,10 +8,10 @@ from contextlib import suppress
 from datetime import datetime, time
 from typing import Final
 
-from streamfw.sql.database import SECOND, Record
-from streamfw.sql.own_columns import OwnColumn
-from streamfw.tables.facts import ColumnFacts, Kind
-from streamfw.tables.options import TIMES, QueueTable
+from streamfw.brokerkit.own_tables.facts import ColumnFacts, Kind
+from streamfw.brokerkit.own_tables.options import TIMES, QueueTable
+from streamfw.brokerkit.sql.database import SECOND, Record
+from streamfw.brokerkit.sql.own_columns import OwnColumn
 
 __all__ = ["DeclaredColumn", "column_facts"]
 

@@ -6,16 +6,16 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from streamfw.broker import Subscription
+from streamfw.brokerkit.own_tables.decoding import RowBodies
+from streamfw.brokerkit.sql.connection import SqlConnection, check_format
+from streamfw.brokerkit.sql.database import Session
+from streamfw.brokerkit.sql.inserts import Inserts
+from streamfw.brokerkit.sql.lookout import OWN_POLL
+from streamfw.brokerkit.sql.own_layout import OwnLayout
+from streamfw.brokerkit.sql.schema import statements
+from streamfw.contracts.store.sql import SqlStore
 from streamfw.errors import PublishError, Rejected
 from streamfw.message import Outgoing
-from streamfw.sql.connection import SqlConnection, check_format
-from streamfw.sql.database import Session
-from streamfw.sql.inserts import Inserts
-from streamfw.sql.lookout import OWN_POLL
-from streamfw.sql.own_layout import OwnLayout
-from streamfw.sql.schema import statements
-from streamfw.store.sql import SqlStore
-from streamfw.tables.decoding import RowBodies
 
 from .database import SqliteDatabase
 from .own_tables import subscribers_layout

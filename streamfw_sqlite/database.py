@@ -8,9 +8,9 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from streamfw.brokerkit.leases.table import Failure
+from streamfw.brokerkit.sql.database import Database, Work
+from streamfw.contracts.store.transactions import Terms
 from streamfw.errors import BrokerError, BrokerRefused
-from streamfw.sql.database import Database, Work
-from streamfw.store.transactions import Terms
 
 from .errors import failure
 from .session import SqliteDialect, perform

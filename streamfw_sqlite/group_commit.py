@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NoReturn, TypeVar, cast
 
-from streamfw.sql.database import Session, Work
+from streamfw.brokerkit.sql.database import Session, Work
 
 from .session import perform
 from .worker import Worker

@@ -10,10 +10,10 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import ClassVar, Final, TypeVar, cast
 
 from streamfw.brokerkit import header_column
+from streamfw.brokerkit.sql.database import Dialect, Record, Work
+from streamfw.brokerkit.sql.queues import text_mistake
+from streamfw.brokerkit.sql.rows import as_bytes
 from streamfw.message import Outgoing
-from streamfw.sql.database import Dialect, Record, Work
-from streamfw.sql.queues import text_mistake
-from streamfw.sql.rows import as_bytes
 
 from .variables import FEWEST, within_limit
 

@@ -28,14 +28,14 @@ from contextlib import suppress
 from functools import partial
 from typing import Annotated, Any, Final, TypeAlias, TypeVar
 
-from streamfw.brokerkit.cancellation import to_its_end
+from streamfw.brokerkit.sql.database import Work
+from streamfw.contracts.store.sql import Loan
+from streamfw.contracts.store.transactions import Terms
+from streamfw.contracts.store.watch import StatementWatch, ended_within
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
-from streamfw.parameters import UnitConnection
-from streamfw.sql.database import Work
-from streamfw.store.sql import Loan
-from streamfw.store.transactions import Terms
-from streamfw.store.watch import StatementWatch, ended_within
 from streamfw.unit_of_work import current_unit
+from streamfw.util.cancellation import to_its_end
+from streamfw.vocabulary.parameters import UnitConnection
 
 from .errors import BUSY, code_of
 from .group_commit import COMMIT, GroupCommit

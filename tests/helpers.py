@@ -10,8 +10,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar, overload
 
 from streamfw import App
-from streamfw.publishing.replies import ReplyInbox
-from streamfw.runtime.pump import Pump
+from streamfw.engine.publishing.replies import ReplyInbox
+from streamfw.engine.runtime.pump import Pump
 
 __all__ = ["PATIENCE", "eventually", "eventually_blocking", "worked_off"]
 

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import msgspec
 
 from streamfw import Header, Message, State
-from streamfw.middleware import Next
+from streamfw.vocabulary.middleware import Next
 
 __all__ = ["BODY", "Order", "Pool", "around", "four", "fresh", "lifespan", "noop"]
 

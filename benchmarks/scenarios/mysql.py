@@ -20,7 +20,7 @@ from benchmarks.common.versions import mysql_version
 from benchmarks.harness import Case, Headline, Sample, Scenario
 from benchmarks.peers import ruststream
 from streamfw.brokerkit.leases.rows import new_token
-from streamfw.sql.standard_rows import _RECOVERED, StandardRows
+from streamfw.brokerkit.sql.standard_rows import _RECOVERED, StandardRows
 from streamfw_mysql import MySqlBroker, QueueTable, migrate
 from streamfw_mysql.dialect import MySqlDialect
 from streamfw_mysql.session import NOW

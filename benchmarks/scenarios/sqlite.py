@@ -21,8 +21,8 @@ from benchmarks.peers import ruststream
 from streamfw import App
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.rows import new_token
-from streamfw.sql.database import slots
-from streamfw.sql.standard_rows import _RECOVERED, StandardRows
+from streamfw.brokerkit.sql.database import slots
+from streamfw.brokerkit.sql.standard_rows import _RECOVERED, StandardRows
 from streamfw_sqlite import QueueTable, SqliteBroker
 from streamfw_sqlite.session import SqliteDialect
 

@@ -21,38 +21,38 @@ import msgspec
 
 from streamfw.broker import Broker, Connection, Position
 from streamfw.brokerkit.option_errors import no_broker
-from streamfw.build.brokers import origins_of
-from streamfw.build.builder import Builder
-from streamfw.build.built import AppDeclaration, Built
-from streamfw.build.placement import offload_mistakes
+from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.codec import Codec, JsonCodec
 from streamfw.component import Component
 from streamfw.config.reading import read
 from streamfw.config.settings import Settings
-from streamfw.declaration import Declaration, SubscriberOptions, declarations, subscriber
+from streamfw.contracts.store.schedules import ScheduleStore
 from streamfw.deprecated.members import released_app
+from streamfw.engine.assembly.brokers import origins_of
+from streamfw.engine.assembly.builder import Builder
+from streamfw.engine.assembly.built import AppDeclaration, Built
+from streamfw.engine.assembly.placement import offload_mistakes
+from streamfw.engine.publishing.path import PublishOptions, PublishPath
+from streamfw.engine.publishing.publisher import Publisher
+from streamfw.engine.publishing.replies import ReplyInbox
+from streamfw.engine.publishing.unawaited import log_unawaited_publishes
+from streamfw.engine.runtime.offload import dispatch as blocking
 from streamfw.errors import ConfigError, NotRunning, PublishError
+from streamfw.features.scheduling.scheduler import fire_now
 from streamfw.jobs.firings import keeper_of_firings, record_firing
-from streamfw.lifespan import Lifespan, lifespan_mistakes, open_lifespan, state_type
 from streamfw.message import IfWaiting, Outgoing, Placed
-from streamfw.middleware import Middleware, PublishMiddleware
 from streamfw.observe.health import AppHealth, health_of
 from streamfw.observe.logs import configure_logging
 from streamfw.observe.metrics import Metric, collect
 from streamfw.observe.snapshot import AppSnapshot
 from streamfw.observe.tracing import Observation, Tracer
 from streamfw.outbox.outbox import Outbox
-from streamfw.private.django import under_django_tests
-from streamfw.publishing.path import PublishOptions, PublishPath
-from streamfw.publishing.publisher import Publisher
-from streamfw.publishing.replies import ReplyInbox
-from streamfw.publishing.unawaited import log_unawaited_publishes
-from streamfw.router import Router
-from streamfw.runtime.offload import dispatch as blocking
-from streamfw.scheduling.scheduler import fire_now
-from streamfw.scheduling.store import ScheduleStore
 from streamfw.util.functions import location_of, name_of
 from streamfw.util.locks import SetupLock
+from streamfw.vocabulary.declaration import Declaration, SubscriberOptions, declarations, subscriber
+from streamfw.vocabulary.lifespan import Lifespan, lifespan_mistakes, open_lifespan, state_type
+from streamfw.vocabulary.middleware import Middleware, PublishMiddleware
+from streamfw.vocabulary.router import Router
 
 from .forgotten import Handlers, second_copy
 from .forwarding import forwarded

@@ -9,12 +9,12 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from streamfw.administration import Administration, QueueStatus, Retrying, RetryingMessage
 from streamfw.broker import Connection
-from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.loop_call import LoopCall
-from streamfw.build.built import BuiltSubscriber
-from streamfw.shared.options import Shared
+from streamfw.contracts.administration import Administration, QueueStatus, Retrying, RetryingMessage
+from streamfw.engine.assembly.built import BuiltSubscriber
+from streamfw.features.shared.options import Shared
+from streamfw.util.cancellation import ended
 
 __all__ = ["Backlogs"]
 

@@ -9,8 +9,8 @@ import threading
 import time
 from contextlib import suppress
 
-from streamfw.runtime.offload.dispatch import end_the_process
-from streamfw.runtime.watchdog import stack_of
+from streamfw.engine.runtime.offload.dispatch import end_the_process
+from streamfw.engine.runtime.watchdog import stack_of
 
 __all__ = ["GRACE", "Deadline"]
 

@@ -14,9 +14,9 @@ from types import FrameType, FunctionType
 from typing import Any
 from weakref import WeakSet
 
-from streamfw.declaration import MARKED, declarations
-from streamfw.router import Router
 from streamfw.util.functions import location_of, name_of
+from streamfw.vocabulary.declaration import MARKED, declarations
+from streamfw.vocabulary.router import Router
 
 __all__ = ["Handlers", "second_copy"]
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
-from streamfw.build.built import Built
+from streamfw.engine.assembly.built import Built
+from streamfw.engine.publishing.path import PublishPath
 from streamfw.errors import PublishError
 from streamfw.message import Outgoing
-from streamfw.publishing.path import PublishPath
 
 __all__ = ["forwarded"]
 

@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack
 import msgspec
 
 from streamfw.broker import Connection, Subscription
-from streamfw.build.built import Built, BuiltSubscriber, LeftOut
+from streamfw.engine.assembly.built import Built, BuiltSubscriber, LeftOut
 
 __all__ = ["Group", "create_group", "create_groups"]
 

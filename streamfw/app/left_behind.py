@@ -7,14 +7,14 @@ import logging
 from collections.abc import Mapping
 from typing import Final
 
-from streamfw.administration import Administration
 from streamfw.broker import Connection
-from streamfw.brokerkit.cancellation import ended
-from streamfw.build.built import Built
+from streamfw.contracts.administration import Administration
+from streamfw.engine.assembly.built import Built
 from streamfw.observe.depths import Place, read_left_behind
 from streamfw.observe.diagnosis import UNREAD, of_group
 from streamfw.observe.findings import finding_of
 from streamfw.observe.left_behind import TAKEN_WITHIN, names_at_risk
+from streamfw.util.cancellation import ended
 from streamfw.util.printable import one_line
 
 __all__ = ["LeftBehindSearch"]

@@ -21,8 +21,8 @@ from contextlib import asynccontextmanager
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Protocol
 
+from streamfw.engine.runtime.offload.dispatch import end_the_process
 from streamfw.errors import BrokerError, ConfigError, StreamError
-from streamfw.runtime.offload.dispatch import end_the_process
 
 from .deadline import Deadline
 from .signals import Signals
@@ -125,7 +125,7 @@ async def _serving(app: App, tie: Tie | None) -> AsyncIterator[None]:
     if settings.http is None or tie is not None:
         yield
         return
-    from streamfw.http.server import OneProcess, serving
+    from streamfw.observe.http.server import OneProcess, serving
 
     with serving(settings.http, OneProcess(app, asyncio.get_running_loop()), settings.http_token):
         yield

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from streamfw.broker import Connection
-from streamfw.build.built import Built
 from streamfw.config.settings import Settings
+from streamfw.contracts.store.few_connections import FewConnections
+from streamfw.engine.assembly.built import Built
 from streamfw.outbox.relay import Relay
-from streamfw.store.few_connections import FewConnections
 
 __all__ = ["spare_connections"]
 

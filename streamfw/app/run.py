@@ -15,24 +15,24 @@ import msgspec
 
 from streamfw.broker import Broker, Connection, Position
 from streamfw.brokerkit.backoff import backoff
-from streamfw.brokerkit.cancellation import to_its_end
 from streamfw.brokerkit.option_errors import near, no_broker
-from streamfw.brokerkit.solo import Solo
-from streamfw.build.built import Built, BuiltSubscriber, LeftOut, subscriptions_at
 from streamfw.component import RunningApp
 from streamfw.config.settings import Settings
+from streamfw.contracts.solo import Solo
+from streamfw.engine.assembly.built import Built, BuiltSubscriber, LeftOut, subscriptions_at
+from streamfw.engine.publishing.replies import ReplyInbox
+from streamfw.engine.runtime.components import RunningComponents
+from streamfw.engine.runtime.late_brokers import LateBrokers
+from streamfw.engine.runtime.offload import dispatch as blocking
+from streamfw.engine.runtime.plan import Counters
+from streamfw.engine.runtime.pump import Pump
+from streamfw.engine.runtime.stalls import StallWatch
+from streamfw.engine.runtime.watchdog import Watchdog
 from streamfw.errors import BrokerError, BrokerUnavailable, BuildError, ConfigError, NotRunning, Unsupported
-from streamfw.failures.tracebacks import summary_of
-from streamfw.lifespan import find_state
-from streamfw.publishing.replies import ReplyInbox
-from streamfw.runtime.components import RunningComponents
-from streamfw.runtime.late_brokers import LateBrokers
-from streamfw.runtime.offload import dispatch as blocking
-from streamfw.runtime.plan import Counters
-from streamfw.runtime.pump import Pump
-from streamfw.runtime.stalls import StallWatch
-from streamfw.runtime.watchdog import Watchdog
+from streamfw.errors.tracebacks import summary_of
+from streamfw.util.cancellation import to_its_end
 from streamfw.util.printable import error_text
+from streamfw.vocabulary.lifespan import find_state
 
 from .backlogs import Backlogs
 from .groups import create_group

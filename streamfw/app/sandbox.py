@@ -6,11 +6,11 @@ from collections.abc import Callable, Mapping
 from pkgutil import resolve_name
 from typing import TYPE_CHECKING, ClassVar, Protocol
 
-from streamfw.private.django import under_django_tests
+from streamfw.brokerkit.private.django import under_django_tests
 
 if TYPE_CHECKING:
     from streamfw.broker import Broker
-    from streamfw.publishing.path import PublishPath
+    from streamfw.engine.publishing.path import PublishPath
 
     from .application import App
 

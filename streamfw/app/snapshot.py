@@ -10,14 +10,14 @@ from collections.abc import Callable, Iterator, Mapping
 import msgspec
 
 from streamfw.broker import Health
-from streamfw.build.built import Built, BuiltSubscriber
 from streamfw.component import Component
+from streamfw.engine.assembly.built import Built, BuiltSubscriber
+from streamfw.engine.runtime.diagnosis import diagnose
+from streamfw.engine.runtime.plan import Counters
+from streamfw.engine.runtime.pump import Pump
 from streamfw.memory import MemoryBroker
 from streamfw.observe.diagnosis import Diagnosis
 from streamfw.observe.snapshot import AppSnapshot, BrokerSnapshot, ComponentSnapshot, RunningHandler, SubscriberSnapshot
-from streamfw.runtime.diagnosis import diagnose
-from streamfw.runtime.plan import Counters
-from streamfw.runtime.pump import Pump
 
 from .run import AppRun
 

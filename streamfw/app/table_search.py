@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 
-from streamfw.build.built import Built
-from streamfw.tables.routes import FindsTables
+from streamfw.brokerkit.own_tables.routes import FindsTables
+from streamfw.engine.assembly.built import Built
 
 __all__ = ["tables_in_store"]
 

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from typing import Final, Protocol
 
 from streamfw.broker import Broker
-from streamfw.build.built import BuiltSubscriber
-from streamfw.shared.options import Shared
+from streamfw.engine.assembly.built import BuiltSubscriber
+from streamfw.features.shared.options import Shared
 
 from .schemas import Json
 

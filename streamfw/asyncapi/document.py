@@ -11,15 +11,15 @@ from typing import Annotated, Any, Final, get_args, get_origin, get_type_hints
 import msgspec
 
 from streamfw.app import App
-from streamfw.bodies.annotations import parts_of, without_none
-from streamfw.build.built import BuiltSubscriber
-from streamfw.build.signature import returned
 from streamfw.codec import Codec
+from streamfw.codec.type_hints import parts_of, without_none
 from streamfw.debezium import DebeziumEnvelope
+from streamfw.engine.assembly.built import BuiltSubscriber
+from streamfw.engine.assembly.signature import returned
 from streamfw.message import CORRELATION_ID, REPLY_TO, Message
 from streamfw.outbox.relay import Relay
-from streamfw.parameters import Header
 from streamfw.util.functions import function_of
+from streamfw.vocabulary.parameters import Header
 
 from . import bindings
 from .schemas import BINARY, Json, Schemas, free_key

@@ -16,8 +16,8 @@ from typing import Annotated, Final, get_args, get_origin
 
 import msgspec
 
-from streamfw.bodies import pydantic_bodies
-from streamfw.bodies.annotations import parts_of
+from streamfw.codec import pydantic_bodies
+from streamfw.codec.type_hints import parts_of
 from streamfw.message import Message
 
 from .refinements import Json, pydantic_generator, refine

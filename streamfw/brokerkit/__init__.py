@@ -29,10 +29,10 @@ from streamfw.errors import (
 )
 from streamfw.message import NO_HEADERS, TOMBSTONE, Headers, Message, Outgoing, dead_letter_headers, original_headers
 from streamfw.outcome import ACK, RELEASE, Ack, DeadLetter, Drop, Outcome, Release, Retry
-from streamfw.parameters import DeliveryField, UnitConnection
+from streamfw.util.cancellation import ended, to_its_end
+from streamfw.vocabulary.parameters import DeliveryField, UnitConnection
 
 from .backoff import backoff
-from .cancellation import ended, to_its_end
 from .signal import Signal
 from .watermark import Watermark
 

@@ -30,14 +30,14 @@ from itertools import count
 from logging import Logger
 from typing import Final, Generic, Protocol, TypeVar
 
-from streamfw.delivery import Delivery
+from streamfw.contracts.solo import Solo
 from streamfw.errors import BrokerError
+from streamfw.message.delivery import Delivery
 from streamfw.outcome import DeadLetter
+from streamfw.util.cancellation import ended
 from streamfw.util.printable import one_line
 
 from .backoff import backoff
-from .cancellation import ended
-from .solo import Solo
 
 D = TypeVar("D", bound=Delivery)
 _D = TypeVar("_D", bound=Delivery, contravariant=True)

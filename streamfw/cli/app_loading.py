@@ -19,9 +19,9 @@ import typer
 
 from streamfw.app import App
 from streamfw.config.reading import CONFIG
-from streamfw.declaration import declarations
 from streamfw.errors import StreamError
 from streamfw.util.django_setup import VARIABLE, has_tasks, set_up_django, task_aliases
+from streamfw.vocabulary.declaration import declarations
 
 from .output import CommandError
 

@@ -9,15 +9,15 @@ from typing import Generic, TypeVar, cast
 
 from msgspec.structs import replace
 
-from streamfw.administration import Administration
 from streamfw.app import App
 from streamfw.app.sandbox import current_sandbox
 from streamfw.app.table_search import tables_in_store
 from streamfw.broker import Broker, Connection, Subscription
 from streamfw.brokerkit.option_errors import near
-from streamfw.build.built import Built
 from streamfw.config.brokers import make_broker, options_for
 from streamfw.config.reading import read
+from streamfw.contracts.administration import Administration
+from streamfw.engine.assembly.built import Built
 from streamfw.errors import Unsupported
 from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.depths import Place, missing_data, require_data

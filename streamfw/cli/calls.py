@@ -10,8 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from streamfw.broker import Broker
-from streamfw.store.transactions import CallerTransactions
-from streamfw.unique import UniqueMessages
+from streamfw.contracts.store.transactions import CallerTransactions
+from streamfw.contracts.unique import UniqueMessages
 
 __all__ = ["CHANGE", "OWN_ID", "REFUSED", "UNIQUE_AT_ONCE", "UNIQUE_LATER", "Uses", "providers"]
 

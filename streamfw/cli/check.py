@@ -7,10 +7,10 @@ import typer
 
 from streamfw.app import App
 from streamfw.broker import Broker
-from streamfw.build.built import Built, BuiltSubscriber, subscriptions_at
 from streamfw.config.brokers import make_broker, options_for
+from streamfw.contracts.limits import limits_of
+from streamfw.engine.assembly.built import Built, BuiltSubscriber, subscriptions_at
 from streamfw.errors import StreamError, redact
-from streamfw.limit import limits_of
 
 from .app_loading import app_or_tasks, load_app
 from .guarantees import guarantees_of

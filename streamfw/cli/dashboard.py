@@ -12,9 +12,9 @@ from streamfw.app import App
 from streamfw.broker import Broker
 from streamfw.config.reading import read
 from streamfw.errors import ConfigError
-from streamfw.http.hosts import is_loopback
-from streamfw.http.server import address_of, listening_at
 from streamfw.memory.broker import MemoryBroker
+from streamfw.observe.http.hosts import is_loopback
+from streamfw.observe.http.server import address_of, listening_at
 from streamfw.observe.logs import configure_logging
 
 from .app_loading import load_app, tasks_app

@@ -8,8 +8,8 @@ from typing import Annotated, TypeVar
 import msgspec
 import typer
 
-from streamfw.administration import Administration
 from streamfw.broker import Connection, DeadLetters
+from streamfw.contracts.administration import Administration
 from streamfw.jobs.requeues import reopening
 from streamfw.message import ERROR_PLACE, ORIGIN_ATTEMPT, Message
 from streamfw.observe.depths import Depth

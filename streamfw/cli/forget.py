@@ -6,13 +6,13 @@ from typing import Annotated
 
 import typer
 
-from streamfw.administration import Administration
 from streamfw.broker import Connection, QueueStatus
-from streamfw.build.table_routes import routes_of
+from streamfw.contracts.administration import Administration
 from streamfw.discarding.removing import OUTBOX_LOSS
 from streamfw.discarding.surroundings import is_outbox
+from streamfw.engine.assembly.table_routes import routes_of
 from streamfw.errors import Unsupported
-from streamfw.shared.options import Shared
+from streamfw.features.shared.options import Shared
 from streamfw.util.printable import one_line
 
 from .advice import proposed

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from streamfw.broker import Broker
-from streamfw.build.built import BuiltSubscriber
+from streamfw.brokerkit.own_tables.guarantees import table_guarantees
+from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.contracts.limits import RateStore, limits_of
+from streamfw.engine.assembly.built import BuiltSubscriber
 from streamfw.inbox import Inbox
-from streamfw.limit import RateStore, limits_of
 from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.guarantees import guarantees
 from streamfw.orm.base import Orm
 from streamfw.outbox import Tracked
-from streamfw.tables.guarantees import table_guarantees
-from streamfw.tables.options import QueueTable
 
 __all__ = ["guarantees_of", "in_store"]
 

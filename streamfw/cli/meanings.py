@@ -7,10 +7,10 @@ from collections.abc import Iterator, Sequence
 import msgspec
 
 from streamfw.broker import Broker
-from streamfw.build.built import BuiltSubscriber
-from streamfw.store.sql import SqlStore
-from streamfw.tables.routes import RoutesTables
-from streamfw.unique import UniqueMessages
+from streamfw.brokerkit.own_tables.routes import RoutesTables
+from streamfw.contracts.store.sql import SqlStore
+from streamfw.contracts.unique import UniqueMessages
+from streamfw.engine.assembly.built import BuiltSubscriber
 
 from .calls import CHANGE, OWN_ID, UNIQUE_AT_ONCE, UNIQUE_LATER, Uses
 from .output import handler_of

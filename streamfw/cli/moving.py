@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from streamfw.broker import Broker
-from streamfw.build.built import Built, BuiltSubscriber
+from streamfw.engine.assembly.built import Built, BuiltSubscriber
 from streamfw.errors import BuildError
 from streamfw.observe.differences import differences
 from streamfw.observe.promises import Facts

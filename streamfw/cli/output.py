@@ -19,8 +19,8 @@ from rich.style import StyleType
 from rich.table import Table
 from rich.text import Text
 
+from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.errors import CommandError, StreamError, located
-from streamfw.tables.options import QueueTable
 from streamfw.util.printable import one_line, printable
 from streamfw.util.quantities import age, counted, number
 
@@ -28,7 +28,7 @@ from .advice import completed, proposing_for
 from .completion import complete_app
 
 if TYPE_CHECKING:
-    from streamfw.build.built import BuiltSubscriber
+    from streamfw.engine.assembly.built import BuiltSubscriber
 
 __all__ = [
     "AppOption",

@@ -8,8 +8,8 @@ from typing import Annotated
 
 import typer
 
-from streamfw.administration import Administration, Retrying, RetryingMessage
 from streamfw.broker import Connection, Subscription
+from streamfw.contracts.administration import Administration, Retrying, RetryingMessage
 from streamfw.errors import Unsupported
 from streamfw.message import Message
 from streamfw.observe.messages import time_of

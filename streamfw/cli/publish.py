@@ -21,8 +21,8 @@ from streamfw.config.reading import read
 from streamfw.errors import PublishError, StreamError
 from streamfw.message import EXPIRES, Headers, Outgoing, new_message_id, with_due
 from streamfw.outbox.waiting import Waiting
-from streamfw.publishing.sizes import check_sizes
 from streamfw.util.printable import one_line
+from streamfw.vocabulary.sizes import check_sizes
 
 from .brokers import Place, built_of, missing_data, not_memory, place_of
 from .lines import BadLine, json_lines

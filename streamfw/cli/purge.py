@@ -8,11 +8,11 @@ from typing import Annotated, TypeAlias
 import typer
 
 from streamfw import discarding
-from streamfw.administration import Administration
 from streamfw.broker import Connection, Subscription
-from streamfw.build.built import Built
 from streamfw.config.reading import read
+from streamfw.contracts.administration import Administration
 from streamfw.discarding.removing import outbox_refusal
+from streamfw.engine.assembly.built import Built
 from streamfw.errors import Unsupported
 
 from .advice import completed, proposed

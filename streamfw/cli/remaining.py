@@ -8,13 +8,13 @@ from contextlib import AsyncExitStack
 
 import msgspec
 
-from streamfw.administration import Administration, QueueStatus
 from streamfw.broker import Connection, Subscription
-from streamfw.build.built import Built, BuiltSubscriber
+from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.contracts.administration import Administration, QueueStatus
+from streamfw.engine.assembly.built import Built, BuiltSubscriber
 from streamfw.observe.depths import keeps_topics, require_data
 from streamfw.outbox.outbox import queue_of
 from streamfw.outbox.sharing import queue_to
-from streamfw.tables.options import QueueTable
 
 from .brokers import built_of, not_memory
 from .output import counted

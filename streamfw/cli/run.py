@@ -15,16 +15,16 @@ import typer
 from streamfw.app import App
 from streamfw.app.process import run as run_app
 from streamfw.app.run import subscribers_named
+from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.brokerkit.spelling import unwrapped
+from streamfw.cli.supervisor.lifeline import Lifeline
+from streamfw.cli.supervisor.supervise import Port
+from streamfw.cli.supervisor.supervise import reload as reload_processes
+from streamfw.cli.supervisor.supervise import supervise as supervise_processes
 from streamfw.config.reading import CONFIG, read
 from streamfw.config.settings import Settings
 from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.logs import configure_logging
-from streamfw.private.django import under_django_tests
-from streamfw.supervisor.lifeline import Lifeline
-from streamfw.supervisor.supervise import Port
-from streamfw.supervisor.supervise import reload as reload_processes
-from streamfw.supervisor.supervise import supervise as supervise_processes
 
 from .app_loading import app_or_tasks, load_app
 from .completion import complete_app

@@ -11,16 +11,16 @@ from typing import Annotated, NamedTuple, TypeVar
 import msgspec
 import typer
 
-from streamfw.administration import Administration, Retrying, RetryingMessage
 from streamfw.broker import Connection, Subscription
 from streamfw.config.brokers import missing_package
 from streamfw.config.reading import read
+from streamfw.contracts.administration import Administration, Retrying, RetryingMessage
 from streamfw.errors import Unsupported
-from streamfw.http.activity import SubscriberActivity
 from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.depths import Depth, keeps_topics, mark_repeated, read_depths
 from streamfw.observe.diagnosis import Diagnosis, State, of_group
 from streamfw.observe.findings import Finding, finding_of, sentence, without_group
+from streamfw.observe.http.activity import SubscriberActivity
 from streamfw.util.printable import one_line
 from streamfw.util.quantities import size
 

@@ -22,7 +22,7 @@ from urllib.parse import urlsplit
 from starlette.requests import Request
 
 from streamfw.errors import ConfigError
-from streamfw.http.hosts import host_of, is_loopback
+from streamfw.observe.http.hosts import host_of, is_loopback
 
 __all__ = ["HEADERS", "SESSION", "Access", "is_loopback"]
 

@@ -10,12 +10,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from streamfw.administration import Administration, Detail, Details, Retrying, RetryingMessage
 from streamfw.broker import Connection, Subscription
+from streamfw.contracts.administration import Administration, Detail, Details, Retrying, RetryingMessage
+from streamfw.contracts.store.schedules import ScheduleStore
 from streamfw.errors import BrokerError, BrokerUnavailable, Unsupported
 from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.depths import Depth, Place, read_depths, require_data
-from streamfw.scheduling.store import ScheduleStore
 
 from .history import History
 from .service import QueueKey, Service, Subscriber

@@ -12,7 +12,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
-from streamfw.administration import Pausing, Retrying
+from streamfw.contracts.administration import Pausing, Retrying
 from streamfw.jobs import Ledger
 from streamfw.jobs.holding import release_purged
 from streamfw.jobs.keys import THEN

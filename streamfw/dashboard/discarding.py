@@ -10,8 +10,8 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
-from streamfw.administration import Discarding
 from streamfw.broker import Subscription
+from streamfw.contracts.administration import Discarding
 from streamfw.discarding import discard, refusal
 from streamfw.errors import Unsupported
 from streamfw.observe.findings import sentence

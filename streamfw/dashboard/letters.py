@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
-from streamfw.administration import DeadLetters
+from streamfw.contracts.administration import DeadLetters
 from streamfw.errors import CommandError, NotPutBack
 from streamfw.jobs.keys import key_of
 from streamfw.message import Message

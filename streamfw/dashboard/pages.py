@@ -14,7 +14,7 @@ from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 
-from streamfw.administration import Administration, DeadLetters, MessageHistory, Pausing, Retrying
+from streamfw.contracts.administration import Administration, DeadLetters, MessageHistory, Pausing, Retrying
 from streamfw.jobs.requeues import reopening
 from streamfw.observe.error_groups import by_error
 from streamfw.observe.messages import group_of

@@ -10,10 +10,10 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from streamfw.http.reports import Report
 from streamfw.observe.depths import keeps_topics
 from streamfw.observe.diagnosis import Diagnosis, WaitingRetry, gravest, of_group
 from streamfw.observe.findings import WORDS, Finding, finding_of, sentence, without_group
+from streamfw.observe.http.reports import Report
 from streamfw.util.quantities import age, counted
 
 from .brokers import PATIENCE, RETRIES, BrokerWatcher, Queue

@@ -14,9 +14,9 @@ import msgspec
 
 from streamfw.app import App
 from streamfw.errors import CommandError, ConfigError, redact
-from streamfw.http.activity import activity_of
-from streamfw.http.reports import Report
 from streamfw.observe.health import health_of
+from streamfw.observe.http.activity import activity_of
+from streamfw.observe.http.reports import Report
 from streamfw.util.daemon_thread import in_daemon_thread
 
 from .rates import Rates

@@ -9,9 +9,9 @@ from collections.abc import Mapping, Sequence
 from itertools import takewhile, zip_longest
 from typing import Final, NamedTuple
 
-from streamfw.http.activity import SubscriberActivity
-from streamfw.http.reports import Report
 from streamfw.observe.diagnosis import Diagnosis, gravest
+from streamfw.observe.http.activity import SubscriberActivity
+from streamfw.observe.http.reports import Report
 from streamfw.observe.metrics import BOUNDS
 
 from .history import History

@@ -9,16 +9,16 @@ import msgspec
 
 from streamfw.app import App
 from streamfw.broker import Broker
-from streamfw.build.built import BuiltSubscriber
-from streamfw.build.job_use import is_finished
-from streamfw.declaration import declarations
+from streamfw.engine.assembly.built import BuiltSubscriber
+from streamfw.engine.assembly.job_use import is_finished
+from streamfw.features.scheduling.schedule import Schedule
 from streamfw.jobs import Jobs, JobStore
 from streamfw.jobs.lookup import store_of
 from streamfw.jobs.recorder import job_name
 from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.depths import Place, mark_repeated
 from streamfw.outbox.outbox import queue_of
-from streamfw.scheduling.schedule import Schedule
+from streamfw.vocabulary.declaration import declarations
 
 __all__ = ["Publication", "QueueKey", "Service", "Subscriber", "service_of"]
 

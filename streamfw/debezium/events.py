@@ -9,9 +9,9 @@ from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 
-from streamfw.bodies.row_types import ANY, RowType, json_value
 from streamfw.change import Change, Operation
 from streamfw.codec import JsonCodec, KeyedDecoder
+from streamfw.codec.row_types import ANY, RowType, json_value
 
 from .columns import Declared, Kind, kind_in
 from .values import UNAVAILABLE, Ambiguous, ColumnReader

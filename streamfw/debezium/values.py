@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from streamfw.bodies.row_types import Wanted, decimal_of, json_value, number_value
+from streamfw.codec.row_types import Wanted, decimal_of, json_value, number_value
 
 from .columns import Kind
 

@@ -1,6 +1,7 @@
 """Names of earlier releases. Each one works, and warns with its new form; see ``CHANGELOG.md``.
 
-`imports` has moved modules and names, `members` renamed methods and arguments, and `removed` the rest.
+`imports` has moved modules and names, `members` renamed methods and arguments, and `streamfw.app.deprecated` the
+rest.
 """
 
 import warnings

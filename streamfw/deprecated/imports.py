@@ -13,39 +13,39 @@ from typing import Any, Final
 from . import warn
 
 _MODULES: Final = {
-    "streamfw.ending": "streamfw.brokerkit.cancellation",
-    "streamfw.handler": "streamfw.parameters streamfw.message streamfw.middleware streamfw.codec "
-    "streamfw.build.signature",
-    "streamfw.injection": "streamfw.build.injection",
-    "streamfw.options": "streamfw.build.declaration_checks",
+    "streamfw.ending": "streamfw.util.cancellation",
+    "streamfw.handler": "streamfw.vocabulary.parameters streamfw.message streamfw.vocabulary.middleware streamfw.codec "
+    "streamfw.engine.assembly.signature",
+    "streamfw.injection": "streamfw.engine.assembly.injection",
+    "streamfw.options": "streamfw.engine.assembly.declaration_checks",
     "streamfw.positions": "streamfw.brokerkit.watermark",
-    "streamfw.publisher": "streamfw.publishing.publisher",
-    "streamfw.subscriber": "streamfw.declaration",
-    "streamfw.sync_publisher": "streamfw.publishing.sync_publisher",
+    "streamfw.publisher": "streamfw.engine.publishing.publisher",
+    "streamfw.subscriber": "streamfw.vocabulary.declaration",
+    "streamfw.sync_publisher": "streamfw.engine.publishing.sync_publisher",
     "streamfw.urls": "streamfw.brokerkit.urls",
-    "streamfw.annotations": "streamfw.bodies.annotations",
+    "streamfw.annotations": "streamfw.codec.type_hints",
     "streamfw.app_process": "streamfw.app.process",
     "streamfw.app_run": "streamfw.app.run",
     "streamfw.app_snapshot": "streamfw.app.snapshot",
     "streamfw.cli.capture": "streamfw_postgres.cli.capture",
-    "streamfw.cli.fleet": "streamfw.supervisor.fleet",
+    "streamfw.cli.fleet": "streamfw.cli.supervisor.fleet",
     "streamfw.cli.kafka": "streamfw_kafka.cli.kafka",
     "streamfw_kafka.consume.finished": "streamfw_kafka.protocol.finished",
-    "streamfw.cli.lifeline": "streamfw.supervisor.lifeline",
-    "streamfw.cli.parent": "streamfw.supervisor.parent",
+    "streamfw.cli.lifeline": "streamfw.cli.supervisor.lifeline",
+    "streamfw.cli.parent": "streamfw.cli.supervisor.parent",
     "streamfw.cli.postgres": "streamfw_postgres.cli.postgres",
     "streamfw.cli.postgres_inbox": "streamfw_postgres.cli.inbox",
     "streamfw.cli.postgres_log": "streamfw_postgres.cli.wal",
-    "streamfw.cli.reload": "streamfw.supervisor.reload",
-    "streamfw.cli.supervise": "streamfw.supervisor.supervise",
-    "streamfw.cli.worker": "streamfw.supervisor.worker",
+    "streamfw.cli.reload": "streamfw.cli.supervisor.reload",
+    "streamfw.cli.supervise": "streamfw.cli.supervisor.supervise",
+    "streamfw.cli.worker": "streamfw.cli.supervisor.worker",
     "streamfw.django_setup": "streamfw.util.django_setup",
     "streamfw.functions": "streamfw.util.functions",
-    "streamfw.marks": "streamfw.inbox.marks",
+    "streamfw.marks": "streamfw.contracts.store.marks",
     "streamfw.printable": "streamfw.util.printable",
-    "streamfw.pydantic_bodies": "streamfw.bodies.pydantic_bodies",
-    "streamfw.scheduling.marks": "streamfw.scheduling.decorators",
-    "streamfw.tracked_messages": "streamfw.outbox.tracked_messages",
+    "streamfw.pydantic_bodies": "streamfw.codec.pydantic_bodies",
+    "streamfw.scheduling.marks": "streamfw.features.scheduling.decorators",
+    "streamfw.tracked_messages": "streamfw.contracts.store.tracked",
     "streamfw_postgres.admin.history": "streamfw_postgres.history.reading",
     "streamfw_postgres.admin.inbox": "streamfw_postgres.inbox.status",
     "streamfw_postgres.admin.marks": "streamfw_postgres.inbox.marks",
@@ -61,10 +61,83 @@ _MODULES: Final = {
     "streamfw_postgres.schema.table_copies": "streamfw_postgres.wal.table_copies",
     "streamfw_postgres.schema.tracked": "streamfw_postgres.outbox.tracked_tables",
     "streamfw_postgres.schema.unique": "streamfw_postgres.unique.tables",
-    "streamfw_rabbit.stream.offsets": "streamfw.store.offsets",
+    "streamfw_rabbit.stream.offsets": "streamfw.contracts.store.offsets",
     "streamfw_rabbit.stream.postgres_offsets": "streamfw_postgres.offsets",
 }
 """Modules that are gone, and the modules that have their names now."""
+
+_MOVED: Final = {
+    "streamfw.administration": "streamfw.contracts.administration",
+    "streamfw.bodies": "streamfw.codec",
+    "streamfw.bodies.annotations": "streamfw.codec.type_hints",
+    "streamfw.brokerkit.addresses": "streamfw.util.addresses",
+    "streamfw.brokerkit.cancellation": "streamfw.util.cancellation",
+    "streamfw.brokerkit.solo": "streamfw.contracts.solo",
+    "streamfw.build": "streamfw.engine.assembly",
+    "streamfw.build.limits": "streamfw.features.limits.keepers",
+    "streamfw.contract": "streamfw.contracts.optional",
+    "streamfw.declaration": "streamfw.vocabulary.declaration",
+    "streamfw.delivery": "streamfw.message.delivery",
+    "streamfw.deprecated.removed": "streamfw.app.deprecated",
+    "streamfw.failures": "streamfw.errors",
+    "streamfw.http": "streamfw.observe.http",
+    "streamfw.inbox.marks": "streamfw.contracts.store.marks",
+    "streamfw.lifespan": "streamfw.vocabulary.lifespan",
+    "streamfw.limit": "streamfw.contracts.limits",
+    "streamfw.memory.rates": "streamfw.features.limits.local_rates",
+    "streamfw.middleware": "streamfw.vocabulary.middleware",
+    "streamfw.outbox.relay_registry": "streamfw.contracts.store.relays",
+    "streamfw.outbox.tracked_messages": "streamfw.contracts.store.tracked",
+    "streamfw.parameters": "streamfw.vocabulary.parameters",
+    "streamfw.private": "streamfw.brokerkit.private",
+    "streamfw.publishing": "streamfw.engine.publishing",
+    "streamfw.publishing.options": "streamfw.vocabulary.publish_options",
+    "streamfw.publishing.sizes": "streamfw.vocabulary.sizes",
+    "streamfw.router": "streamfw.vocabulary.router",
+    "streamfw.runtime": "streamfw.engine.runtime",
+    "streamfw.runtime.gate": "streamfw.features.limits.gate",
+    "streamfw.runtime.limiter": "streamfw.features.limits.limiter",
+    "streamfw.runtime.reservations": "streamfw.features.limits.reservations",
+    "streamfw.runtime.slot": "streamfw.contracts.slot",
+    "streamfw.scheduling": "streamfw.features.scheduling",
+    "streamfw.scheduling.store": "streamfw.contracts.store.schedules",
+    "streamfw.shared": "streamfw.features.shared",
+    "streamfw.sql": "streamfw.brokerkit.sql",
+    "streamfw.sqs": "streamfw.features.sqs",
+    "streamfw.store": "streamfw.contracts.store",
+    "streamfw.store.caller_unit": "streamfw.brokerkit.store.caller_unit",
+    "streamfw.store.conflicts": "streamfw.brokerkit.store.conflicts",
+    "streamfw.store.host": "streamfw.brokerkit.store.host",
+    "streamfw.store.naming": "streamfw.brokerkit.store.naming",
+    "streamfw.store.permits": "streamfw.contracts.limits",
+    "streamfw.store.time_limits": "streamfw.brokerkit.store.time_limits",
+    "streamfw.subscription": "streamfw.contracts.subscription",
+    "streamfw.supervisor": "streamfw.cli.supervisor",
+    "streamfw.tables": "streamfw.brokerkit.own_tables",
+    "streamfw.unique": "streamfw.contracts.unique",
+}
+"""Modules and folders that have moved as a whole. The longest old path that fits decides."""
+
+_IN_MANUALS: Final = {
+    "streamfw.administration",
+    "streamfw.inbox.marks",
+    "streamfw.limit",
+    "streamfw.outbox.relay_registry",
+    "streamfw.outbox.store",
+    "streamfw.outbox.tracked_messages",
+    "streamfw.scheduling.store",
+    "streamfw.shared.contracts",
+    "streamfw.sqs.contracts",
+    "streamfw.store.few_connections",
+    "streamfw.store.jobs",
+    "streamfw.store.offsets",
+    "streamfw.store.permits",
+    "streamfw.store.sql",
+    "streamfw.store.transactions",
+    "streamfw.tables.routes",
+    "streamfw.unique",
+}
+"""Old paths that the manual of a release taught. They give no warning."""
 
 _NAMES: Final = {
     "streamfw": {
@@ -86,13 +159,13 @@ _NAMES: Final = {
     "streamfw_postgres.consume.settling": {"streamfw.brokerkit.leases.outcomes": "lease_lost"},
     "streamfw_postgres.consume.statements": {"streamfw.brokerkit.leases.table": "BACK DEAD DEFER DONE RETRY"},
     "streamfw_postgres.consume.deliveries": {"streamfw.brokerkit.leases.rows": "Claim OpenRows new_token"},
-    "streamfw_postgres.sessions.settings": {"streamfw.store.time_limits": "limit_reached"},
+    "streamfw_postgres.sessions.settings": {"streamfw.brokerkit.store.time_limits": "limit_reached"},
     "streamfw_rabbit": {"streamfw_postgres": "PostgresOffsets"},
 }
 """Modules that still exist, and where some of their names went."""
 
 _RENAMED: Final = {
-    "streamfw.subscriber.Options": "streamfw.declaration.SubscriberOptions",
+    "streamfw.subscriber.Options": "streamfw.vocabulary.declaration.SubscriberOptions",
     "streamfw.urls.Options": "streamfw.brokerkit.urls.BrokerOptions",
 }
 
@@ -101,7 +174,19 @@ _REMOVED: Final = {
     "streamfw.injection.Injector": "streamfw.component.Component",
     "streamfw.urls.host_and_port": "streamfw.brokerkit.urls.UrlReader",
 }
-"""The names in `removed`, and their successors."""
+"""The names in `streamfw.app.deprecated`, and their successors."""
+
+
+def homes_of(module: str) -> list[str]:
+    """Return the modules that have the names of an old module now. For any other name, the list is empty."""
+    if module in _MODULES:
+        return _MODULES[module].split()
+    old = module
+    while old and old not in _MOVED:
+        old = old.rpartition(".")[0]
+    if not old:
+        return []
+    return [_MOVED[old] + module.removeprefix(old)]
 
 
 def moved(module: str, name: str, stacklevel: int = 3) -> Any:
@@ -109,17 +194,24 @@ def moved(module: str, name: str, stacklevel: int = 3) -> Any:
     old = f"{module}.{name}"
     if old in _REMOVED:
         warn(old, _REMOVED[old], stacklevel)
-        return getattr(import_module(f"{__package__}.removed"), name)
+        return getattr(import_module("streamfw.app.deprecated"), name)
     homes = [home for home, names in _NAMES.get(module, {}).items() if name in names.split()]
-    homes += _MODULES.get(module, "").split()
+    homes += homes_of(module)
     if name == "__all__" and homes:
-        return [one for home in homes for one in getattr(import_module(home), name, ())]
+        return [one for home in homes for one in _exported_by(import_module(home))]
     for new in [_RENAMED[old]] if old in _RENAMED else [f"{home}.{name}" for home in homes]:
         home, _, new_name = new.rpartition(".")
         if not name.startswith("__") and hasattr(import_module(home), new_name):
-            warn(old, new, stacklevel)
+            if module not in _IN_MANUALS:
+                warn(old, new, stacklevel)
             return getattr(sys.modules[home], new_name)
     raise AttributeError(f"module {module!r} has no attribute {name!r}")
+
+
+def _exported_by(module: ModuleType) -> list[str]:
+    if hasattr(module, "__all__"):
+        return list(module.__all__)
+    return [name for name in vars(module) if not name.startswith("_")]
 
 
 def keep_names(module: str) -> None:
@@ -133,9 +225,13 @@ class _Finder:
     """Finds and loads the modules that are gone."""
 
     def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
-        if name not in _MODULES:
+        homes = homes_of(name)
+        if not homes:
             return None
-        is_package = any(other.startswith(f"{name}.") for other in _MODULES)
+        home = find_spec(homes[0])
+        if home is None:
+            return None
+        is_package = home.submodule_search_locations is not None
         return ModuleSpec(name, self, is_package=is_package)  # type: ignore[arg-type]  # importlib.abc loads slowly
 
     def create_module(self, spec: ModuleSpec) -> None:

@@ -104,7 +104,7 @@ def released_app(cls: C) -> C:
 
     def inject(self: Any, injector: object) -> None:
         warn("App.inject", "App(components=[..]) or App.add_component")
-        self.add_component(import_module(f"{__package__}.removed").as_component(injector))
+        self.add_component(import_module("streamfw.app.deprecated").as_component(injector))
 
     def view(name: str, read: Callable[[Any], object]) -> None:
         def get(self: object) -> object:
@@ -128,7 +128,7 @@ def released_health_of(function: F) -> F:
         if len(args) + len(options) == 1:
             return function(*args, **options)
         warn("health_of(started, failure, pumps)", "App.health()")
-        return import_module(f"{__package__}.removed").health_of(*args, **options)
+        return import_module("streamfw.app.deprecated").health_of(*args, **options)
 
     return cast(F, call)
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from streamfw.administration import Administration, Removal
-from streamfw.build.job_use import is_finished
+from streamfw.contracts.administration import Administration, Removal
+from streamfw.contracts.store.jobs import OPEN, JobStore, Record, Records
+from streamfw.engine.assembly.job_use import is_finished
 from streamfw.errors import BrokerError, BrokerRefused, Unsupported
 from streamfw.jobs import Jobs
 from streamfw.jobs.holding import release_removed
@@ -14,7 +15,6 @@ from streamfw.jobs.keys import GONE, SET, key_of, run_key
 from streamfw.jobs.recorder import ROUND, job_name
 from streamfw.outbox.waiting import without_prefix
 from streamfw.outcome import DeadLetter
-from streamfw.store.jobs import OPEN, JobStore, Record, Records
 from streamfw.util.printable import one_line
 
 from .surroundings import Surroundings, is_outbox

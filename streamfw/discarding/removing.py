@@ -10,12 +10,12 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from streamfw.administration import Discarding, Portion, Removal
 from streamfw.broker import Connection, Subscription
-from streamfw.brokerkit.cancellation import to_its_end
-from streamfw.build.built import Built
+from streamfw.contracts.administration import Discarding, Portion, Removal
+from streamfw.engine.assembly.built import Built
 from streamfw.errors import Unsupported
 from streamfw.outcome import DeadLetter
+from streamfw.util.cancellation import to_its_end
 
 from .records import JobRecords, records_of
 from .stored import remove_stored

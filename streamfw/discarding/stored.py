@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 
 from msgspec.structs import replace
 
-from streamfw.administration import Administration, Discarding, Portion, Removal
 from streamfw.broker import Subscription
+from streamfw.contracts.administration import Administration, Discarding, Portion, Removal
 
 from .surroundings import Surroundings, is_outbox
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from contextlib import AsyncExitStack, suppress
 
-from streamfw.administration import Administration
 from streamfw.broker import Connection, Subscription
-from streamfw.build.built import Built
+from streamfw.contracts.administration import Administration
+from streamfw.engine.assembly.built import Built
 from streamfw.errors import Unsupported
 from streamfw.outbox.outbox import queue_of
 

@@ -28,12 +28,11 @@ from itertools import islice
 from typing import Final, TypeAlias
 
 from streamfw.broker import Subscription
-from streamfw.contract import Contract
-from streamfw.delivery import Delivery
+from streamfw.contracts.optional import Contract
+from streamfw.contracts.store.marks import MarkId
 from streamfw.errors import BrokerError
 from streamfw.message import Message
-
-from .marks import MarkId
+from streamfw.message.delivery import Delivery
 
 __all__ = ["Followable", "Follower"]
 

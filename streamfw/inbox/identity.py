@@ -13,10 +13,9 @@ from __future__ import annotations
 
 from hashlib import blake2b
 
-from streamfw.delivery import Delivery
+from streamfw.contracts.store.marks import MarkId
 from streamfw.message import ORIGIN, ORIGIN_OFFSET, ORIGIN_PARTITION, Message
-
-from .marks import MarkId
+from streamfw.message.delivery import Delivery
 
 __all__ = ["Scope"]
 

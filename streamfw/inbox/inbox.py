@@ -39,20 +39,20 @@ import msgspec
 from streamfw.broker import Health, UnitOfWork
 from streamfw.brokerkit.leases.term import RENEW_AFTER, retry_pause, term_of
 from streamfw.brokerkit.option_errors import no_broker
+from streamfw.brokerkit.store.naming import APP_STORE, store_named
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import Component, ComponentUse, RunningApp, UsingSubscriber
-from streamfw.delivery import Delivery
+from streamfw.contracts.store.marks import MarkId, Marks, MarkStore, owner_name
+from streamfw.contracts.store.transactions import LOCK_WAIT
 from streamfw.errors import BrokerError, BrokerRefused
 from streamfw.message import Message, MessageBatch
-from streamfw.middleware import Middleware, Next
+from streamfw.message.delivery import Delivery
 from streamfw.outcome import ACK, Outcome, Retry
-from streamfw.store.naming import APP_STORE, store_named
-from streamfw.store.transactions import LOCK_WAIT
 from streamfw.unit_of_work import CURRENT_STEPS, Steps, add_step
+from streamfw.vocabulary.middleware import Middleware, Next
 
 from .following import Follower
 from .identity import Scope
-from .marks import MarkId, Marks, MarkStore, owner_name
 from .successes import noting_successes
 
 __all__ = ["Inbox", "InboxMode"]

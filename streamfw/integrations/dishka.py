@@ -24,9 +24,9 @@ try:
 except ImportError as error:
     raise ImportError("dependencies by dishka need it: pip install 'streamfw[dishka]'") from error
 
+from streamfw.brokerkit.private.others import DISHKA
 from streamfw.component import Component
 from streamfw.message import Message, MessageBatch
-from streamfw.private.others import DISHKA
 
 if TYPE_CHECKING:
     from dishka.registry import Registry

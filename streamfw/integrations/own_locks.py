@@ -6,10 +6,10 @@ import sys
 from contextlib import suppress
 
 from streamfw.broker import Broker
+from streamfw.brokerkit.private.django import CALLERS
+from streamfw.brokerkit.store.caller_unit import CallerUnit
+from streamfw.contracts.store.transactions import CallerTransactions
 from streamfw.errors import Unsupported
-from streamfw.private.django import CALLERS
-from streamfw.store.caller_unit import CallerUnit
-from streamfw.store.transactions import CallerTransactions
 
 __all__ = ["locking_connection", "sqlite_transactions"]
 

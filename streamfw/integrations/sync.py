@@ -20,16 +20,16 @@ from weakref import WeakKeyDictionary
 
 from streamfw.app.sandbox import current_sandbox
 from streamfw.config.brokers import is_django
+from streamfw.contracts.slot import SLOT
+from streamfw.contracts.store.transactions import CallerTransactions
+from streamfw.engine.publishing.sync_publisher import of_this_thread, read_here
+from streamfw.engine.runtime.offload import dispatch as blocking
 from streamfw.errors import BrokerClosed, BrokerError, NotRunning, PublishError
 from streamfw.jobs import Jobs
 from streamfw.orm.current import OfHandler
-from streamfw.publishing.sync_publisher import of_this_thread, read_here
-from streamfw.router import Router
-from streamfw.runtime.offload import dispatch as blocking
-from streamfw.runtime.slot import SLOT
-from streamfw.store.transactions import CallerTransactions
 from streamfw.util.locks import SetupLock
 from streamfw.util.waiting import run_here, run_in, start_thread, with_loop
+from streamfw.vocabulary.router import Router
 
 from .own_locks import locking_connection
 from .sync_jobs import SyncJobs
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from streamfw.app.groups import Group
     from streamfw.broker import Position
     from streamfw.message import IfWaiting, Outgoing, Placed
-    from streamfw.publishing.options import PublishOptions
+    from streamfw.vocabulary.publish_options import PublishOptions
 
 __all__ = ["SyncApp"]
 

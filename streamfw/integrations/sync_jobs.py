@@ -6,12 +6,12 @@ from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
+from streamfw.engine.publishing.sync_publisher import read_here
+from streamfw.engine.runtime.offload import dispatch
 from streamfw.jobs import Job, Jobs
 from streamfw.orm.current import OfHandler
-from streamfw.publishing.options import PublishOptions
-from streamfw.publishing.sync_publisher import read_here
-from streamfw.runtime.offload import dispatch
 from streamfw.unit_of_work import current_unit
+from streamfw.vocabulary.publish_options import PublishOptions
 
 from .own_locks import locking_connection, sqlite_transactions
 

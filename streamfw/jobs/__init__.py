@@ -1,6 +1,6 @@
 """Jobs: the state, progress, result and cancellation of a message by its id, and one message after a set of them."""
 
-from streamfw.store.jobs import JobState, JobStore
+from streamfw.contracts.store.jobs import JobState, JobStore
 
 from .component import Jobs
 from .job import Finished, Job, JobFailed, UnknownJob

@@ -9,12 +9,12 @@ from typing import ClassVar, TypeVar, Unpack
 from weakref import WeakValueDictionary
 
 from streamfw.brokerkit.option_errors import near, no_broker
+from streamfw.brokerkit.store.naming import APP_STORE, SET_STORE, store_named
 from streamfw.component import Component, ComponentUse
+from streamfw.contracts.store.jobs import JobStore
 from streamfw.errors import NotRunning
 from streamfw.orm.drivers import transaction_optional
-from streamfw.publishing.options import PublishOptions
-from streamfw.store.jobs import JobStore
-from streamfw.store.naming import APP_STORE, SET_STORE, store_named
+from streamfw.vocabulary.publish_options import PublishOptions
 
 from .history import Details
 from .job import Job

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from contextlib import AbstractAsyncContextManager
 
 from streamfw.broker import Connection
+from streamfw.contracts.store.jobs import JobStore, Record
 from streamfw.errors import BrokerError
-from streamfw.store.jobs import JobStore, Record
 
 from .keeper import Keeper
 from .keys import key_of

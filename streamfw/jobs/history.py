@@ -19,9 +19,9 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from streamfw.contracts.store.jobs import OPEN, Record
 from streamfw.errors import StreamError
-from streamfw.failures.in_full import class_path, full_traceback, shortened
-from streamfw.store.jobs import OPEN, Record
+from streamfw.errors.in_full import class_path, full_traceback, shortened
 
 from .job import Job, JobFailed
 

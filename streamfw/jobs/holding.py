@@ -16,8 +16,8 @@ from typing import Final
 import msgspec
 
 from streamfw.broker import Connection
+from streamfw.contracts.store.jobs import JobStore, Record, Records
 from streamfw.message import ORIGIN_GROUP, Message
-from streamfw.store.jobs import JobStore, Record, Records
 
 from .keys import FINALS, LETTER, THEN, key_of
 from .sending import WAIT

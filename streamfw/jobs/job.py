@@ -6,8 +6,8 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from streamfw.contracts.store.jobs import JobState
 from streamfw.errors import StreamError
-from streamfw.store.jobs import JobState
 
 __all__ = ["Finished", "Job", "JobFailed", "UnknownJob"]
 

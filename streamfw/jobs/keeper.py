@@ -20,13 +20,13 @@ from typing import Final
 import msgspec
 
 from streamfw.broker import Delivery, Health
-from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import Component, RunningApp
+from streamfw.contracts.slot import CANCELLED, Slot
+from streamfw.contracts.store.jobs import OPEN, JobState, Record
 from streamfw.errors import BrokerError, PublishError
-from streamfw.runtime.slot import CANCELLED, Slot
-from streamfw.store.jobs import OPEN, JobState, Record
 from streamfw.unit_of_work import add_step
+from streamfw.util.cancellation import ended
 
 from .history import Details, Run, encoded, was_lost
 from .holding import release_ended

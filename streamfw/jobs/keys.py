@@ -6,7 +6,7 @@ import hashlib
 import re
 from typing import Final
 
-from streamfw.store.jobs import SET
+from streamfw.contracts.store.jobs import SET
 
 __all__ = [
     "FINALS",

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from streamfw.broker import Connection
 from streamfw.brokerkit.combining import Combined
 from streamfw.codec import JsonCodec
+from streamfw.contracts.store.jobs import OPEN, JobState, JobStore, Record, Records
 from streamfw.errors import BrokerError, DecodeError
-from streamfw.store.jobs import OPEN, JobState, JobStore, Record, Records
 
 from .history import Details, runs_of
 from .job import Job, JobFailed, UnknownJob

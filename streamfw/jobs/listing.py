@@ -15,7 +15,7 @@ from typing import Final, get_args
 import msgspec
 
 from streamfw.broker import Connection
-from streamfw.store.jobs import OPEN, JobState, Position, Record
+from streamfw.contracts.store.jobs import OPEN, JobState, Position, Record
 
 from .job import Job
 from .keys import job_key, run_key

@@ -11,10 +11,10 @@ from typing import Final
 import msgspec
 
 from streamfw.broker import Connection
+from streamfw.contracts.store.jobs import OPEN, JobState
 from streamfw.errors import BrokerRefused, Unsupported
 from streamfw.message import Message
 from streamfw.observe.messages import body_of
-from streamfw.store.jobs import OPEN, JobState
 from streamfw.util.printable import one_line, printable
 
 from .component import Jobs

@@ -6,7 +6,7 @@ from contextvars import ContextVar
 from typing import Final
 
 from streamfw.codec import JsonCodec
-from streamfw.runtime.offload import dispatch
+from streamfw.engine.runtime.offload import dispatch
 
 __all__ = ["PROGRESS", "Progress"]
 

@@ -24,17 +24,17 @@ from msgspec.structs import replace
 
 from streamfw.broker import Delivery, Routed, Settlement
 from streamfw.brokerkit.combining import Combined
+from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.codec import JsonCodec
 from streamfw.component import Component, UsingSubscriber
+from streamfw.contracts.slot import SLOT, Slot
+from streamfw.contracts.store.jobs import OPEN, Record
 from streamfw.errors import ArgumentError, BrokerError, Unsupported
 from streamfw.message import JOB, Message, MessageBatch
-from streamfw.middleware import Call, Next
 from streamfw.outcome import ACK, SETTLED, Ack, DeadLetter, Drop, NotBegun, NotYet, Outcome, Release, Retry, as_outcome
-from streamfw.runtime.slot import SLOT, Slot
-from streamfw.store.jobs import OPEN, Record
-from streamfw.tables.options import QueueTable
 from streamfw.unit_of_work import add_step
 from streamfw.util.printable import one_line
+from streamfw.vocabulary.middleware import Call, Next
 
 from . import history
 from .keeper import Attempt, Keeper

@@ -6,12 +6,12 @@ import logging
 from collections.abc import Sequence
 from typing import Final
 
-from streamfw.administration import DeadLetters
 from streamfw.broker import Connection
+from streamfw.contracts.administration import DeadLetters
+from streamfw.contracts.store.jobs import JobStore, Record, Records
 from streamfw.errors import BrokerError, BrokerRefused, Unsupported
 from streamfw.message import Message
 from streamfw.observe.messages import all_of, text_of
-from streamfw.store.jobs import JobStore, Record, Records
 
 from .history import encoded, runs_of
 from .keys import key_of, run_key

@@ -13,14 +13,14 @@ from typing import Final
 
 from streamfw.broker import Connection, UnitOfWork
 from streamfw.brokerkit.combining import Combined
+from streamfw.brokerkit.store.caller_unit import CallerUnit, ComingJob
+from streamfw.contracts.store.few_connections import own_transaction
+from streamfw.contracts.store.jobs import JobStore, Record, Records
+from streamfw.engine.publishing.path import PublishPath
 from streamfw.errors import BrokerError, NotRunning, OutcomeUnknown, Rejected
 from streamfw.message import JOB, Outgoing, Placed
 from streamfw.outbox.outbox import Outbox, OutboxUnit
 from streamfw.outcome import ACK
-from streamfw.publishing.path import PublishPath
-from streamfw.store.caller_unit import CallerUnit, ComingJob
-from streamfw.store.few_connections import own_transaction
-from streamfw.store.jobs import JobStore, Record, Records
 from streamfw.unit_of_work import CURRENT_STEPS, CURRENT_UNIT, Steps, add_step
 
 from .history import NO_RUNS

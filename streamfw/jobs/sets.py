@@ -23,17 +23,17 @@ from typing import Any, Final
 import msgspec
 
 from streamfw.broker import UnitOfWork
+from streamfw.brokerkit.store.naming import SET_STORE
 from streamfw.codec import JsonCodec
+from streamfw.contracts.store.jobs import OPEN, Record, Records
+from streamfw.engine.publishing.path import PublishPath
 from streamfw.errors import NotRunning, Rejected, Unsupported
 from streamfw.message import CONTENT_TYPE, DUE, EXPIRES, Headers, Outgoing, new_message_id
 from streamfw.outbox.outbox import OutboxUnit
 from streamfw.outbox.ownership import Origin
-from streamfw.publishing.options import PublishOptions
-from streamfw.publishing.path import PublishPath
-from streamfw.publishing.sizes import check_sizes
-from streamfw.store.jobs import OPEN, Record, Records
-from streamfw.store.naming import SET_STORE
 from streamfw.unit_of_work import CURRENT_UNIT
+from streamfw.vocabulary.publish_options import PublishOptions
+from streamfw.vocabulary.sizes import check_sizes
 
 from .holding import sealed
 from .keys import FINALS, SET, THEN, claim_key, sets_tag

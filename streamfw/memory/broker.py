@@ -15,7 +15,6 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from streamfw.administration import Administration, Discarding, Portion, Removal, Retrying, RetryingMessage
 from streamfw.broker import (
     REPLY_PREFIX,
     Broker,
@@ -32,6 +31,14 @@ from streamfw.broker import (
     Waiting,
 )
 from streamfw.brokerkit.leases.groups import sibling_groups
+from streamfw.contracts.administration import Administration, Discarding, Portion, Removal, Retrying, RetryingMessage
+from streamfw.contracts.limits import Rates, RateStore
+from streamfw.contracts.store.jobs import JobStore, Records
+from streamfw.contracts.store.marks import Marks, MarkStore
+from streamfw.contracts.store.schedules import ScheduleStore
+from streamfw.contracts.store.tracked import TrackedMessages, TrackedStore
+from streamfw.contracts.store.transactions import Transactions
+from streamfw.contracts.unique import UniqueMessages
 from streamfw.deprecated.contracts import released_flags
 from streamfw.errors import (
     Blocked,
@@ -47,15 +54,8 @@ from streamfw.errors import (
     Unroutable,
     Unsupported,
 )
-from streamfw.inbox.marks import Marks, MarkStore
-from streamfw.limit import Rates, RateStore
 from streamfw.message import Message, Outgoing
-from streamfw.outbox.tracked_messages import TrackedMessages, TrackedStore
 from streamfw.outcome import ACK, RELEASE, Ack, DeadLetter, Drop, Retry
-from streamfw.scheduling.store import ScheduleStore
-from streamfw.store.jobs import JobStore, Records
-from streamfw.store.transactions import Transactions
-from streamfw.unique import UniqueMessages
 from streamfw.util.clock import wall_time
 
 from .jobs import MemoryRecords

@@ -12,8 +12,8 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from streamfw.store.jobs import OPEN, JobState, Position, Record, Records
-from streamfw.store.transactions import UnitOfWork
+from streamfw.contracts.store.jobs import OPEN, JobState, Position, Record, Records
+from streamfw.contracts.store.transactions import UnitOfWork
 
 __all__ = ["JobTable", "MemoryRecords"]
 

@@ -8,8 +8,8 @@ from itertools import islice
 import msgspec
 
 from streamfw.broker import UnitOfWork
+from streamfw.contracts.store.marks import MarkId, Marks, owner_name
 from streamfw.errors import BrokerRefused
-from streamfw.inbox.marks import MarkId, Marks, owner_name
 
 from .store import Store
 

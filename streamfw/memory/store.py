@@ -28,8 +28,10 @@ from typing import Any
 
 import msgspec
 
-from streamfw.administration import Removal
+from streamfw.contracts.administration import Removal
+from streamfw.contracts.unique import placement
 from streamfw.errors import BrokerRefused
+from streamfw.features.limits.local_rates import MemoryRates
 from streamfw.message import (
     EXPIRES,
     NO_HEADERS,
@@ -46,11 +48,9 @@ from streamfw.message import (
     with_due,
 )
 from streamfw.outcome import DeadLetter
-from streamfw.unique import placement
 from streamfw.util.clock import wall_time
 
 from .jobs import JobTable
-from .rates import MemoryRates
 
 __all__ = ["Queue", "Store", "Stored", "as_messages", "clock"]
 

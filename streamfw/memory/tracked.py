@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import msgspec
 
+from streamfw.contracts.store.tracked import TRACKED, StoreTransaction, TrackedMessages
 from streamfw.message import Message, Outgoing
-from streamfw.outbox.tracked_messages import TRACKED, StoreTransaction, TrackedMessages
 
 from .store import Store
 

@@ -8,10 +8,10 @@ from typing import Protocol, runtime_checkable
 
 import msgspec
 
-from streamfw.administration import Administration, QueueStatus
 from streamfw.broker import Broker, Connection, Subscription
+from streamfw.contracts.administration import Administration, QueueStatus
+from streamfw.contracts.store.sql import SqlStore
 from streamfw.errors import CommandError
-from streamfw.store.sql import SqlStore
 
 from .left_behind import is_left_behind, names_at_risk, of_other_groups, unnamed_subscriptions
 

@@ -1,7 +1,7 @@
 """The one state of a subscriber, with its reason. Health, ``status``, the metrics and the dashboard all show it.
 
-A process knows its handlers (`streamfw.runtime.diagnosis`). Without a process, `of_queue` uses the broker's facts.
-`of_group` joins both for ``status`` and the dashboard, and `findings` decides what they point out.
+A process knows its handlers (`streamfw.engine.runtime.diagnosis`). Without a process, `of_queue` uses the
+broker's facts. `of_group` joins both for ``status`` and the dashboard, and `findings` decides what they point out.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Final, Literal, TypeAlias, get_args
 
 import msgspec
 
-from streamfw.administration import LogStatus, QueueStatus, RetryingMessage
+from streamfw.contracts.administration import LogStatus, QueueStatus, RetryingMessage
 from streamfw.util.printable import one_line
 from streamfw.util.quantities import age, counted, size
 

@@ -12,8 +12,8 @@ import shlex
 from collections.abc import Callable, Sequence, Set
 from typing import Final
 
-from streamfw.administration import QueueStatus, Retrying
 from streamfw.broker import Broker, Connection, Subscription
+from streamfw.contracts.administration import QueueStatus, Retrying
 from streamfw.util.printable import one_line
 
 from .diagnosis import is_unread

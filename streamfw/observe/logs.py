@@ -21,15 +21,15 @@ from datetime import UTC, datetime
 from traceback import format_exception
 from typing import TYPE_CHECKING, Any, Final, TextIO, cast
 
-from streamfw.failures.passwords import without_passwords
-from streamfw.failures.tracebacks import place_of, summary_of, traceback_of
+from streamfw.errors.passwords import without_passwords
+from streamfw.errors.tracebacks import place_of, summary_of, traceback_of
 from streamfw.message import Message, MessageBatch
 from streamfw.outcome import DeadLetter, Drop, Outcome, Retry
 from streamfw.util.printable import one_line, printable
 
 if TYPE_CHECKING:
     from streamfw.broker import Subscription
-    from streamfw.middleware import Call
+    from streamfw.vocabulary.middleware import Call
 
 __all__ = [
     "JsonFormatter",

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from streamfw.administration import DeadLetters
+from streamfw.contracts.administration import DeadLetters
 from streamfw.message import ERROR, ERROR_PLACE, ERROR_TYPE, ORIGIN, ORIGIN_ATTEMPT, ORIGIN_GROUP, TRACEBACK, Message
 from streamfw.util.printable import printable
 

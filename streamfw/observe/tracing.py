@@ -15,8 +15,8 @@ from typing import Any, Protocol, TypeVar, cast
 import msgspec
 
 from streamfw.message import Message, MessageBatch, Outgoing
-from streamfw.middleware import Call, NextPublish
 from streamfw.outcome import ACK, SETTLED, Outcome, Release, as_outcome
+from streamfw.vocabulary.middleware import Call, NextPublish
 
 from .metrics import Histogram
 

@@ -8,12 +8,12 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import ClassVar, Final
 
 from streamfw.brokerkit.private import PrivateParts
+from streamfw.brokerkit.store.host import HOST
 from streamfw.component import Component, ComponentUse, RunningApp
+from streamfw.contracts.store.sql import Loan, Origin, SqlStore
+from streamfw.contracts.store.transactions import Terms, Transactions, UnitOfWork
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.outcome import Ack, Outcome
-from streamfw.store.host import HOST
-from streamfw.store.sql import Loan, Origin, SqlStore
-from streamfw.store.transactions import Terms, Transactions, UnitOfWork
 from streamfw.unit_of_work import CURRENT_UNIT
 
 __all__ = ["SESSION", "Orm", "beside_memory", "is_lost", "on_loan"]

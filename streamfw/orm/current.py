@@ -8,10 +8,10 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from streamfw.broker import Broker
+from streamfw.brokerkit.private.django import CALLERS
+from streamfw.contracts.store.sql import SqlStore
+from streamfw.contracts.store.transactions import UnitOfWork
 from streamfw.errors import BrokerRefused, StreamError
-from streamfw.private.django import CALLERS
-from streamfw.store.sql import SqlStore
-from streamfw.store.transactions import UnitOfWork
 from streamfw.unit_of_work import current_unit
 
 __all__ = ["OfHandler", "current_transaction"]

@@ -17,14 +17,14 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
 from streamfw.brokerkit.private import PrivateParts
+from streamfw.brokerkit.private.asgiref import LOCALS, move_locals_here
+from streamfw.brokerkit.private.django import OUTSIDE_WRITES, TRANSACTIONS
+from streamfw.brokerkit.store.host import HOST, in_handler_thread
 from streamfw.component import ComponentUse
+from streamfw.contracts.store.sql import Loan, Origin, in_thread
+from streamfw.contracts.store.watch import StatementWatch, ended_within
 from streamfw.orm.base import Orm, is_lost
 from streamfw.outcome import Ack, as_outcome
-from streamfw.private.asgiref import LOCALS, move_locals_here
-from streamfw.private.django import OUTSIDE_WRITES, TRANSACTIONS
-from streamfw.store.host import HOST, in_handler_thread
-from streamfw.store.sql import Loan, Origin, in_thread
-from streamfw.store.watch import StatementWatch, ended_within
 from streamfw.unit_of_work import context_after_commit, current_unit
 
 __all__ = ["AtomicLoan", "Database", "hooks_keep_context"]

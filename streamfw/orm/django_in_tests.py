@@ -13,7 +13,7 @@ from typing import TypeAlias
 from django.db import connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from streamfw.store.host import Host
+from streamfw.brokerkit.store.host import Host
 
 from .django import AtomicLoan, hooks_keep_context
 

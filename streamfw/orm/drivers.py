@@ -13,8 +13,8 @@ from contextvars import ContextVar
 from inspect import isawaitable
 from typing import Any, Final, NamedTuple
 
+from streamfw.brokerkit.private.django import CALLERS
 from streamfw.errors import BrokerRefused, Unsupported
-from streamfw.private.django import CALLERS
 
 __all__ = [
     "Caller",
@@ -121,7 +121,7 @@ def callers_of(using: Any, dialects: Collection[str]) -> list[Caller]:
 def _binds_of(session: Any) -> list[Any]:
     from sqlalchemy.exc import UnboundExecutionError
 
-    from streamfw.private.sqlalchemy import BINDS, binds_of
+    from streamfw.brokerkit.private.sqlalchemy import BINDS, binds_of
 
     binds = binds_of(session)
     with suppress(UnboundExecutionError):
@@ -135,7 +135,7 @@ def warn_of_callers() -> None:
     """Warn if an ORM that the program has imported lacks what ``using=`` needs."""
     CALLERS.warn_if_imported()
     if "sqlalchemy.orm" in sys.modules:
-        from streamfw.private.sqlalchemy import BINDS
+        from streamfw.brokerkit.private.sqlalchemy import BINDS
 
         BINDS.warn()
 

@@ -24,14 +24,14 @@ from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction, sessionmaker
 
 from streamfw.brokerkit.private import PrivateParts
+from streamfw.brokerkit.private import sqlalchemy as private
+from streamfw.brokerkit.private.sqlalchemy import LentConnection
+from streamfw.brokerkit.store.host import HOST, in_handler_thread
 from streamfw.component import ComponentUse, RunningApp
+from streamfw.contracts.store.sql import Loan, Origin, SqlStore
+from streamfw.contracts.store.watch import StatementWatch, ended_within
 from streamfw.errors import BrokerRefused
 from streamfw.outcome import Ack, as_outcome
-from streamfw.private import sqlalchemy as private
-from streamfw.private.sqlalchemy import LentConnection
-from streamfw.store.host import HOST, in_handler_thread
-from streamfw.store.sql import Loan, Origin, SqlStore
-from streamfw.store.watch import StatementWatch, ended_within
 from streamfw.unit_of_work import context_after_commit
 from streamfw.util.contexts import apart
 

@@ -12,7 +12,7 @@ from typing import Final
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction
 
-from streamfw.private.sqlalchemy import LentConnection
+from streamfw.brokerkit.private.sqlalchemy import LentConnection
 
 __all__ = ["warn_if_closed", "warn_unless_ended"]
 

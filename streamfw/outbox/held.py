@@ -27,14 +27,14 @@ from typing import Final, NamedTuple
 
 from streamfw.brokerkit.signal import Signal
 from streamfw.brokerkit.trouble import Trouble
+from streamfw.contracts.store.relays import HeldRows
 from streamfw.errors import Blocked, BrokerError, PublishError, Unroutable
-from streamfw.failures.publishes import lacks_right
+from streamfw.errors.publishes import lacks_right
 from streamfw.message import Message
 from streamfw.outcome import DeadLetter
 
 from . import refusals
 from .outbox import Outbox
-from .relay_registry import HeldRows
 from .sharing import LEFT, Sharing
 
 __all__ = ["Answer", "Held", "is_left", "is_of_name"]

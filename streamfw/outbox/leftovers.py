@@ -5,10 +5,10 @@ from __future__ import annotations
 from streamfw.broker import Health
 from streamfw.brokerkit.signal import Signal
 from streamfw.component import Component, RunningApp
+from streamfw.contracts.store.relays import KnownRelay
 from streamfw.errors import BrokerError
 
 from .outbox import queue_of
-from .relay_registry import KnownRelay
 from .sharing import Sharing
 
 __all__ = ["Leftovers"]

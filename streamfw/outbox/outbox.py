@@ -21,10 +21,10 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from streamfw.broker import Broker, Connection, UnitOfWork
+from streamfw.brokerkit.store.naming import APP_STORE
 from streamfw.errors import PublishError, Rejected, Unsupported
 from streamfw.message import DUE, NO_HEADERS, TOMBSTONE, Headers, Message, Outgoing, Unique, with_due
 from streamfw.outcome import Backoff, Outcome
-from streamfw.store.naming import APP_STORE
 
 from .ownership import Origin
 from .store import Emitting, OutboxSlots, OutboxSources

@@ -15,11 +15,10 @@ from urllib.parse import quote
 import msgspec
 
 from streamfw.broker import Broker
-from streamfw.brokerkit.addresses import same_broker
 from streamfw.config.brokers import make_broker
+from streamfw.contracts.store.relays import KnownRelay
 from streamfw.errors import ConfigError
-
-from .relay_registry import KnownRelay
+from streamfw.util.addresses import same_broker
 
 __all__ = ["UNNAMED", "Origin", "alias_mistakes", "digest", "left_from", "owners_of", "serves", "spelt", "target_of"]
 

@@ -19,20 +19,20 @@ from streamfw.broker import Broker, Health
 from streamfw.brokerkit.signal import Signal
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import Component, RunningApp, UsingSubscriber
-from streamfw.declaration import Batch, Declaration
+from streamfw.contracts.store.relays import KnownRelay, RelayStore
 from streamfw.errors import ArgumentError, BrokerError, PublishError, Unroutable
-from streamfw.failures.publishes import is_final
+from streamfw.errors.publishes import is_final
 from streamfw.message import Headers, Message, Outgoing
-from streamfw.middleware import Next
 from streamfw.outcome import DeadLetter, Outcome, Retry
 from streamfw.util.clock import wall_time
+from streamfw.vocabulary.declaration import Batch, Declaration
+from streamfw.vocabulary.middleware import Next
 
 from .delays import Delays
 from .held import Answer, Held, is_left, is_of_name
 from .outbox import LATE, Forward, Outbox, aged, common_source, origin_of, queue_of, restored
 from .ownership import Origin, spelt
 from .refusals import Refusals
-from .relay_registry import KnownRelay, RelayStore
 from .sharing import GROUP, HERE, Sharing, is_double, queue_to
 from .store import OutboxSources
 

@@ -24,18 +24,18 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from streamfw.administration import Administration
 from streamfw.broker import Connection, Subscription
 from streamfw.brokerkit.trouble import Trouble
+from streamfw.contracts.administration import Administration
+from streamfw.contracts.store.few_connections import own_transaction
+from streamfw.contracts.store.relays import KnownRelay, RelayStore
 from streamfw.errors import BrokerUnavailable
 from streamfw.message import Headers, Message, Outgoing, dead_letter_headers
 from streamfw.outcome import ACK, DeadLetter
-from streamfw.store.few_connections import own_transaction
 from streamfw.util.clock import wall_time
 
 from .outbox import SORTED, aged, name_of, origin_of
 from .ownership import Origin, digest, left_from, owners_of, serves
-from .relay_registry import KnownRelay, RelayStore
 
 __all__ = ["GROUP", "HERE", "LEFT", "Look", "Sharing", "is_double", "queue_to"]
 

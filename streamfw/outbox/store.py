@@ -6,7 +6,7 @@ from abc import abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from streamfw.contract import Contract
+from streamfw.contracts.optional import Contract
 from streamfw.errors import PublishError
 from streamfw.message import Outgoing
 

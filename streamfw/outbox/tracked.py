@@ -27,22 +27,22 @@ import msgspec
 from streamfw.broker import Health, UnitOfWork
 from streamfw.brokerkit.option_errors import no_broker
 from streamfw.brokerkit.signal import Signal
+from streamfw.brokerkit.store.naming import APP_STORE, store_named
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import ComponentUse, RunningApp, Sender, UsingSubscriber
+from streamfw.contracts.store.relays import KnownRelay
+from streamfw.contracts.store.tracked import TRACKED, TrackedMessages, TrackedStore
 from streamfw.errors import BrokerError, BrokerUnavailable, OutcomeUnknown, Rejected, Unavailable
 from streamfw.inbox.successes import noting_successes
 from streamfw.message import Message, MessageBatch, Outgoing
-from streamfw.middleware import Middleware, Next, NextPublish, PublishMiddleware
 from streamfw.outcome import Outcome
-from streamfw.store.naming import APP_STORE, store_named
 from streamfw.unit_of_work import CURRENT_UNIT, add_step
+from streamfw.vocabulary.middleware import Middleware, Next, NextPublish, PublishMiddleware
 
 from .delays import Delays
 from .outbox import restored, row_of
 from .ownership import UNNAMED, Origin, alias_mistakes, digest, serves, spelt, target_of
 from .refusals import Refusals
-from .relay_registry import KnownRelay
-from .tracked_messages import TRACKED, TrackedMessages, TrackedStore
 
 __all__ = ["Tracked"]
 

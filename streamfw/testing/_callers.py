@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 from streamfw.app import App
 from streamfw.broker import UnitOfWork
+from streamfw.brokerkit.store.caller_unit import CallerUnit, Committed
+from streamfw.contracts.store.transactions import CallerTransactions, Transactions
 from streamfw.errors import PublishError
 from streamfw.message import Outgoing
-from streamfw.store.caller_unit import CallerUnit, Committed
-from streamfw.store.transactions import CallerTransactions, Transactions
 
 from ._of_caller import in_test_case
 from ._records import Outbox, Publish, Watched

@@ -10,13 +10,13 @@ from urllib.parse import parse_qsl, unquote
 
 from streamfw.app import App
 from streamfw.broker import Broker
+from streamfw.brokerkit.own_tables.routes import RoutesTables
+from streamfw.brokerkit.private.django import running_test_class, under_django_tests
 from streamfw.brokerkit.spelling import unwrapped
 from streamfw.config.brokers import is_django, make_broker, options_for
+from streamfw.contracts.store.sql import SqlStore
 from streamfw.errors import ConfigError
 from streamfw.memory.broker import MemoryBroker
-from streamfw.private.django import running_test_class, under_django_tests
-from streamfw.store.sql import SqlStore
-from streamfw.tables.routes import RoutesTables
 
 __all__ = ["Named", "is_elsewhere", "named_brokers", "on_test_database"]
 

@@ -18,8 +18,8 @@ from msgspec.structs import replace
 
 from streamfw.app import App
 from streamfw.broker import Broker, Connection
+from streamfw.engine.publishing.publisher import Publisher
 from streamfw.outbox.outbox import Outbox
-from streamfw.publishing.publisher import Publisher
 from streamfw.util.locks import SetupLock
 
 from ._databases import Named, named_brokers

@@ -21,8 +21,8 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
-from streamfw.runtime.slot import SLOT, Slot
-from streamfw.store.sql import until_ended
+from streamfw.contracts.slot import SLOT, Slot
+from streamfw.contracts.store.sql import until_ended
 
 from ._libraries import as_worker_thread
 

@@ -14,11 +14,11 @@ import msgspec
 
 from streamfw.app import App
 from streamfw.broker import Source, Subscription
-from streamfw.middleware import Call
-from streamfw.runtime.plan import Plan
-from streamfw.runtime.slot import SLOT
-from streamfw.shared.options import Shared
+from streamfw.contracts.slot import SLOT
+from streamfw.engine.runtime.plan import Plan
+from streamfw.features.shared.options import Shared
 from streamfw.util.functions import place_of
+from streamfw.vocabulary.middleware import Call
 
 from ._clock import real_time
 from ._gate import Gate

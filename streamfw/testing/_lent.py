@@ -12,14 +12,14 @@ import msgspec
 
 from streamfw.app import App
 from streamfw.broker import Broker, Connection
-from streamfw.build.built import Built, BuiltSubscriber
+from streamfw.brokerkit.own_tables.routes import RoutesTables, TableRoutes
 from streamfw.config.settings import Settings
+from streamfw.engine.assembly.built import Built, BuiltSubscriber
+from streamfw.engine.publishing.publisher import Publisher
 from streamfw.errors import BuildError, ConfigError, NotRunning
-from streamfw.lifespan import find_state
 from streamfw.memory.broker import MemoryDelivery
-from streamfw.parameters import DeliveryField
-from streamfw.publishing.publisher import Publisher
-from streamfw.tables.routes import RoutesTables, TableRoutes
+from streamfw.vocabulary.lifespan import find_state
+from streamfw.vocabulary.parameters import DeliveryField
 
 from ._databases import Named, named_brokers, on_test_database
 from ._memory import StandIn

@@ -10,7 +10,7 @@ from concurrent.futures import Executor
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from importlib.util import find_spec
 
-from streamfw.private import anyio, asgiref, django
+from streamfw.brokerkit.private import anyio, asgiref, django
 
 __all__ = ["as_worker_thread", "check_libraries", "commit_hooks_afterwards", "thread_sensitive_calls_to"]
 

@@ -27,20 +27,20 @@ from streamfw.broker import (
     Subscription,
     UnitOfWork,
 )
+from streamfw.brokerkit.own_tables.decoding import RowBodies
+from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.brokerkit.own_tables.publishing import fields_of
+from streamfw.brokerkit.own_tables.routes import RoutesTables, TableRoutes
+from streamfw.contracts.store.transactions import CallerTransactions
 from streamfw.errors import LeaseLost, PublishError, Rejected, SettleError, Unsupported
+from streamfw.features.shared.contracts import JournalStore, Removed
+from streamfw.features.shared.options import Shared
+from streamfw.features.shared.source import SharedSources
 from streamfw.memory.broker import MemoryBroker, MemoryConnection
 from streamfw.memory.store import Queue, Store, Stored
 from streamfw.memory.transaction import MemoryTransaction
 from streamfw.message import Outgoing
 from streamfw.outcome import ACK, Ack, Outcome
-from streamfw.shared.contracts import JournalStore, Removed
-from streamfw.shared.options import Shared
-from streamfw.shared.source import SharedSources
-from streamfw.store.transactions import CallerTransactions
-from streamfw.tables.decoding import RowBodies
-from streamfw.tables.options import QueueTable
-from streamfw.tables.publishing import fields_of
-from streamfw.tables.routes import RoutesTables, TableRoutes
 from streamfw.unit_of_work import too_late
 
 from ._of_caller import OfCaller, Uncommitted

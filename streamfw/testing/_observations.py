@@ -8,13 +8,13 @@ from typing import Any, Final, TypeAlias, TypeVar, overload
 
 from streamfw.app import App
 from streamfw.brokerkit.option_errors import near
+from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.brokerkit.own_tables.publishing import ROWS
+from streamfw.brokerkit.own_tables.routes import TableRoutes
 from streamfw.codec import Codec, JsonCodec, decoded
 from streamfw.errors import NotRunning
 from streamfw.message import CONTENT_TYPE
 from streamfw.outcome import Ack, DeadLetter, Drop, Outcome, Retry
-from streamfw.tables.options import QueueTable
-from streamfw.tables.publishing import ROWS
-from streamfw.tables.routes import TableRoutes
 
 from ._records import Published, Received, Sent, Watched
 

@@ -17,13 +17,13 @@ from contextlib import suppress
 from typing import Any
 
 from streamfw.broker import Connection, UnitOfWork
+from streamfw.brokerkit.private.django import TEST_CASES, is_of_test_case
 from streamfw.errors import PublishError, Unsupported
 from streamfw.jobs.keys import key_of
 from streamfw.memory.jobs import JobTable
 from streamfw.memory.store import Store
 from streamfw.message import Outgoing
 from streamfw.outcome import Outcome
-from streamfw.private.django import TEST_CASES, is_of_test_case
 from streamfw.util.waiting import run_in
 
 __all__ = ["OfCaller", "Uncommitted", "in_test_case"]

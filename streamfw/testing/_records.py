@@ -10,17 +10,17 @@ from functools import partial
 from typing import Any, Generic, TypeVar, cast
 
 from streamfw.broker import Connection, Delivery, Source, Subscription, UnitOfWork
-from streamfw.build.built import BuiltSubscriber
 from streamfw.codec import decoded
+from streamfw.contracts.store.transactions import Transactions
+from streamfw.engine.assembly.built import BuiltSubscriber
 from streamfw.errors import PartialFailure, PublishError
-from streamfw.failures.endings import ends_app
+from streamfw.errors.endings import ends_app
 from streamfw.memory.broker import MemoryConnection
 from streamfw.message import ORIGIN_GROUP, Message, MessageBatch, Outgoing
-from streamfw.middleware import Call
 from streamfw.outbox.outbox import queue_of, restored, waits
 from streamfw.outbox.store import Emitting
 from streamfw.outcome import ACK, SETTLED, Ack, Outcome, Policy, Release
-from streamfw.store.transactions import Transactions
+from streamfw.vocabulary.middleware import Call
 
 from ._memory import StandInConnection
 

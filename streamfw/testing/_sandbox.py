@@ -22,13 +22,13 @@ from weakref import WeakKeyDictionary
 from streamfw.app import App
 from streamfw.app.sandbox import Seam
 from streamfw.broker import Broker, UnitOfWork
+from streamfw.brokerkit.private.django import under_django_tests
+from streamfw.contracts.store.sql import SqlStore
+from streamfw.contracts.store.transactions import CallerTransactions
+from streamfw.engine.publishing.path import PublishPath
 from streamfw.errors import BrokerRefused
 from streamfw.jobs import Jobs
 from streamfw.memory.broker import MemoryBroker
-from streamfw.private.django import under_django_tests
-from streamfw.publishing.path import PublishPath
-from streamfw.store.sql import SqlStore
-from streamfw.store.transactions import CallerTransactions
 from streamfw.util.waiting import run_in, start_thread
 
 from ._databases import Named, is_elsewhere, named_brokers

@@ -9,11 +9,11 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 
 from streamfw.broker import Position
-from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.leases.rows import Claim
+from streamfw.features.shared.contracts import Journal, ReadableLog, Removed, SharedDelivery, Survey, Tail
+from streamfw.features.shared.requests import Scan, key_hash, packed
 from streamfw.memory.store import Queue, Store, Stored
-from streamfw.shared.contracts import Journal, ReadableLog, Removed, SharedDelivery, Survey, Tail
-from streamfw.shared.requests import Scan, key_hash, packed
+from streamfw.util.cancellation import ended
 
 
 class MemoryLog(ReadableLog):

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from streamfw.administration import Administration
 from streamfw.app import App
+from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.contracts.administration import Administration
 from streamfw.message import Message
-from streamfw.tables.options import QueueTable
 
 from ._records import Watched
 

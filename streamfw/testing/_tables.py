@@ -8,11 +8,11 @@ from uuid import UUID
 
 import msgspec
 
-from streamfw.bodies.row_types import ANY
+from streamfw.brokerkit.own_tables.decoding import RowBodies
+from streamfw.brokerkit.own_tables.publishing import fields_of
+from streamfw.brokerkit.own_tables.routes import TableRoutes
+from streamfw.codec.row_types import ANY
 from streamfw.message import Outgoing
-from streamfw.tables.decoding import RowBodies
-from streamfw.tables.publishing import fields_of
-from streamfw.tables.routes import TableRoutes
 
 __all__ = ["MemoryRows"]
 

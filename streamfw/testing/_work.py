@@ -21,13 +21,13 @@ from pathlib import Path
 from typing import Any
 
 from streamfw.broker import Delivery
+from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.engine.runtime.batch_workers import BatchWorkerPool
+from streamfw.engine.runtime.pump import Pump
+from streamfw.engine.runtime.workers import Slot, WorkerPool
 from streamfw.errors import StreamError
 from streamfw.message import Message, Outgoing
 from streamfw.outcome import DeadLetter, Outcome, Retry
-from streamfw.runtime.batch_workers import BatchWorkerPool
-from streamfw.runtime.pump import Pump
-from streamfw.runtime.workers import Slot, WorkerPool
-from streamfw.tables.options import QueueTable
 
 from ._clock import VirtualClock, real_time
 from ._records import Outbox, Watched, deliveries_of

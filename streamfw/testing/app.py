@@ -10,16 +10,16 @@ from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack
 
 from streamfw.app import App
-from streamfw.build.providers import OVERRIDES
+from streamfw.engine.assembly.providers import OVERRIDES
+from streamfw.engine.publishing.path import PublishOptions
+from streamfw.engine.runtime.plan import Plan
+from streamfw.engine.runtime.pump import Pump
+from streamfw.engine.runtime.workers import WorkerPool
 from streamfw.errors import NotRunning, Unsupported
 from streamfw.integrations.asgi import TESTED
 from streamfw.jobs.keeper import Keeper
 from streamfw.message import Message, Outgoing
 from streamfw.outcome import Outcome
-from streamfw.publishing.path import PublishOptions
-from streamfw.runtime.plan import Plan
-from streamfw.runtime.pump import Pump
-from streamfw.runtime.workers import WorkerPool
 
 from ._callers import CallerPublishes
 from ._clock import SLACK, VirtualClock

@@ -11,13 +11,13 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeVar, Unpack, cast
 
 from streamfw.app import App
+from streamfw.brokerkit.store.host import HOST
+from streamfw.engine.publishing.publisher import Publisher
+from streamfw.engine.publishing.sync_publisher import of_this_thread
 from streamfw.errors import NotRunning, ReplyTimeout, Unsupported
 from streamfw.jobs import Jobs
-from streamfw.publishing.options import PublishOptions
-from streamfw.publishing.publisher import Publisher
-from streamfw.publishing.sync_publisher import of_this_thread
-from streamfw.store.host import HOST
 from streamfw.util.waiting import TEST_LOOPS, run_here
+from streamfw.vocabulary.publish_options import PublishOptions
 
 from ._clock import real_time
 from ._host import ThreadOfTest

@@ -30,6 +30,7 @@ from streamfw.errors import (
     PublishError,
     Unavailable,
 )
+from streamfw.features.shared.contracts import ONLY_FOR, only_for
 from streamfw.message import (
     ORIGIN,
     ORIGIN_GROUP,
@@ -41,7 +42,6 @@ from streamfw.message import (
     Outgoing,
     original_headers,
 )
-from streamfw.shared.contracts import ONLY_FOR, only_for
 from streamfw_kafka.protocol.log_reader import Spans, reading
 from streamfw_kafka.protocol.records import key_of, message_id_of, visible_headers
 

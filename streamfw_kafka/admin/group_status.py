@@ -18,7 +18,7 @@ from typing import Final
 import msgspec
 from aiokafka import TopicPartition
 
-from streamfw.administration import Detail
+from streamfw.contracts.administration import Detail
 from streamfw.errors import BrokerUnavailable
 from streamfw_kafka.protocol.attempts import AttemptNotes
 from streamfw_kafka.protocol.finished import finished_in

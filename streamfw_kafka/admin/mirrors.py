@@ -21,7 +21,7 @@ import msgspec
 from aiokafka import TopicPartition
 
 from streamfw.errors import BrokerRefused
-from streamfw.shared.contracts import Progress
+from streamfw.features.shared.contracts import Progress
 from streamfw_kafka.protocol.finished import finished_in, finished_word
 
 from .cluster import Cluster

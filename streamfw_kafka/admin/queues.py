@@ -14,9 +14,9 @@ import msgspec
 from aiokafka import TopicPartition
 
 from streamfw.broker import QueueStatus
-from streamfw.brokerkit.cancellation import ended
 from streamfw.errors import BrokerUnavailable
 from streamfw.message import Message
+from streamfw.util.cancellation import ended
 from streamfw_kafka.protocol.finished import finished_in
 from streamfw_kafka.protocol.log_reader import reading
 

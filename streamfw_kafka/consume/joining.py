@@ -13,10 +13,10 @@ from aiokafka import TopicPartition
 from aiokafka.errors import KafkaError, RebalanceInProgressError, UnknownMemberIdError
 
 from streamfw.broker import Position, Subscription
-from streamfw.brokerkit.cancellation import to_its_end
 from streamfw.errors import BrokerError, BrokerRefused, PublishError
+from streamfw.features.shared.handover import merged
 from streamfw.message import Outgoing
-from streamfw.shared.handover import merged
+from streamfw.util.cancellation import to_its_end
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.admin.groups import offsets_of
 from streamfw_kafka.admin.mirrors import FORGOTTEN, progress_in, read_mirrors, retire_mirrors

@@ -28,8 +28,8 @@ from datetime import UTC, datetime
 from aiokafka import TopicPartition
 
 from streamfw.broker import Health, SourceState
-from streamfw.brokerkit.cancellation import ended
 from streamfw.errors import BrokerClosed, BrokerError, BrokerUnavailable
+from streamfw.util.cancellation import ended
 from streamfw_kafka.admin.group_status import PartitionStatus
 from streamfw_kafka.protocol.link import quota_text
 from streamfw_kafka.protocol.log_reader import record_at

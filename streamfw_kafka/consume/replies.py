@@ -16,9 +16,9 @@ from typing import Final
 from aiokafka import TopicPartition
 
 from streamfw.broker import Delivery, Settlement, Source
-from streamfw.brokerkit.cancellation import ended
 from streamfw.errors import BrokerRefused, BrokerUnavailable, SettleError
 from streamfw.message import TOMBSTONE
+from streamfw.util.cancellation import ended
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.protocol.log_reader import reading
 from streamfw_kafka.protocol.records import message_id_of, visible_headers
@@ -29,7 +29,7 @@ _CONFIG: Final = {"retention.ms": "3600000"}  # a reply is of no use after its r
 
 
 class ReplySource(Source):
-    """See `streamfw.broker.Source`. `reply_address` is the topic; see `streamfw.publishing.replies.SharedAddress`."""
+    """See `streamfw.broker.Source`. `reply_address` is the topic; see the core's `SharedAddress`."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster, self._settings = cluster, cluster.nodes.settings

@@ -29,7 +29,6 @@ from aiokafka import TopicPartition
 from aiokafka.errors import KafkaError, NoOffsetForPartitionError, OffsetOutOfRangeError
 
 from streamfw.broker import Delivery, Health, Position, Settlement, Source
-from streamfw.brokerkit.cancellation import ended
 from streamfw.errors import (
     BrokerClosed,
     BrokerError,
@@ -39,6 +38,7 @@ from streamfw.errors import (
     Unsupported,
 )
 from streamfw.outcome import ACK
+from streamfw.util.cancellation import ended
 from streamfw_kafka.admin.group_status import PartitionStatus
 from streamfw_kafka.errors import translated
 from streamfw_kafka.protocol.attempts import State

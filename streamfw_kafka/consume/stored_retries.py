@@ -7,8 +7,8 @@ from typing import Final
 
 from aiokafka import TopicPartition
 
-from streamfw.administration import RetryingMessage
 from streamfw.broker import Subscription
+from streamfw.contracts.administration import RetryingMessage
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.protocol.log_reader import reading
 from streamfw_kafka.topic import topic_of

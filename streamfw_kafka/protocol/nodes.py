@@ -17,8 +17,8 @@ from aiokafka.conn import CloseReason, collect_hosts
 from aiokafka.errors import KafkaConnectionError, StaleMetadata
 from aiokafka.structs import TopicPartition
 
-from streamfw.brokerkit.cancellation import ended
 from streamfw.errors import BrokerClosed, BrokerError, BrokerUnavailable
+from streamfw.util.cancellation import ended
 from streamfw_kafka.errors import DRIVER_ERRORS, translated
 from streamfw_kafka.settings import Settings
 

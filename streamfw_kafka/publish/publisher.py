@@ -11,7 +11,6 @@ import logging
 from collections.abc import Coroutine, Sequence
 from typing import Any, Final
 
-from streamfw.brokerkit.cancellation import ended
 from streamfw.errors import (
     BrokerClosed,
     BrokerError,
@@ -23,6 +22,7 @@ from streamfw.errors import (
     Unroutable,
 )
 from streamfw.message import Message, Outgoing
+from streamfw.util.cancellation import ended
 from streamfw_kafka.admin.cluster import Cluster, Leaders, MissingTopic
 from streamfw_kafka.errors import concerns_message
 from streamfw_kafka.protocol.records import Pairs, encoded, value_of

@@ -35,7 +35,6 @@ from aiokafka.errors import ClusterAuthorizationFailedError, TopicAuthorizationF
 from aiokafka.record import default_records
 from aiokafka.record.default_records import DefaultRecordBatchBuilder
 
-from streamfw.brokerkit.cancellation import ended
 from streamfw.errors import (
     BrokerError,
     BrokerRefused,
@@ -46,6 +45,7 @@ from streamfw.errors import (
     Unavailable,
     Unroutable,
 )
+from streamfw.util.cancellation import ended
 from streamfw_kafka.errors import DRIVER_ERRORS, concerns_message, response_error, translated
 from streamfw_kafka.protocol.link import quota_text
 from streamfw_kafka.protocol.nodes import Nodes

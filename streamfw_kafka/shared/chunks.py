@@ -19,7 +19,7 @@ from aiokafka.errors import (
 )
 
 from streamfw.errors import BrokerUnavailable
-from streamfw.shared.requests import OFFSET_BITS, OFFSET_MASK
+from streamfw.features.shared.requests import OFFSET_BITS, OFFSET_MASK
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.errors import response_error
 from streamfw_kafka.protocol.requests import FetchRequest

@@ -14,12 +14,19 @@ from aiokafka import TopicPartition
 from aiokafka.errors import GroupAuthorizationFailedError
 
 from streamfw.broker import Position
-from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw.features.shared.contracts import (
+    WHERE_FORGOTTEN,
+    Progress,
+    ReadableLog,
+    SharedDelivery,
+    Survey,
+    Unreadable,
+)
+from streamfw.features.shared.requests import OFFSET_BITS, OFFSET_MASK, Scan, key_hash, packed
 from streamfw.message import TOMBSTONE, Headers
-from streamfw.shared.contracts import WHERE_FORGOTTEN, Progress, ReadableLog, SharedDelivery, Survey, Unreadable
-from streamfw.shared.requests import OFFSET_BITS, OFFSET_MASK, Scan, key_hash, packed
+from streamfw.util.cancellation import ended
 from streamfw_kafka.admin.cluster import Cluster, MissingTopic
 from streamfw_kafka.admin.groups import offsets_of, partitions_of
 from streamfw_kafka.admin.mirrors import Mirror, in_use, progress_in, read_mirrors, write_mirrors

@@ -6,17 +6,17 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from functools import cached_property
 
-from streamfw.administration import Portion, Removal, RetryingMessage
 from streamfw.broker import QueueStatus, Subscription
+from streamfw.contracts.administration import Portion, Removal, RetryingMessage
 from streamfw.errors import BrokerRefused
+from streamfw.features.shared.contracts import Progress, Removed
+from streamfw.features.shared.discarding import SharedRemoval
+from streamfw.features.shared.handover import forget
+from streamfw.features.shared.inspection import inspecting, retries_in, status_of, waiting_in
+from streamfw.features.shared.options import Shared
+from streamfw.features.shared.replica import Replica
+from streamfw.features.shared.source import SharedSources
 from streamfw.message import Message
-from streamfw.shared.contracts import Progress, Removed
-from streamfw.shared.discarding import SharedRemoval
-from streamfw.shared.handover import forget
-from streamfw.shared.inspection import inspecting, retries_in, status_of, waiting_in
-from streamfw.shared.options import Shared
-from streamfw.shared.replica import Replica
-from streamfw.shared.source import SharedSources
 from streamfw_kafka.admin.cluster import Cluster, MissingTopic
 from streamfw_kafka.admin.groups import withdraw
 from streamfw_kafka.admin.mirrors import FORGOTTEN, Mirror, in_use, read_mirrors, write_mirrors

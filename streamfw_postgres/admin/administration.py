@@ -9,7 +9,11 @@ from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
-from streamfw.administration import (
+from streamfw.broker import REPLY_PREFIX, DeadLetters, QueueStatus, Subscription
+from streamfw.brokerkit.own_tables.discarding import on_table
+from streamfw.brokerkit.own_tables.letters import TableLetters
+from streamfw.brokerkit.own_tables.routes import TableRoutes
+from streamfw.contracts.administration import (
     Administration,
     Detail,
     Details,
@@ -22,12 +26,8 @@ from streamfw.administration import (
     Retrying,
     RetryingMessage,
 )
-from streamfw.broker import REPLY_PREFIX, DeadLetters, QueueStatus, Subscription
 from streamfw.errors import BrokerError, BrokerRefused
 from streamfw.message import Message
-from streamfw.tables.discarding import on_table
-from streamfw.tables.letters import TableLetters
-from streamfw.tables.routes import TableRoutes
 from streamfw_postgres.feature import PATIENT, Feature
 from streamfw_postgres.history.reading import read_history
 from streamfw_postgres.history.tables import HISTORY

@@ -8,9 +8,9 @@ from typing import Final
 
 import asyncpg
 
-from streamfw.administration import Portion, Removal
 from streamfw.broker import Subscription
 from streamfw.brokerkit.header_column import encode, last_error, readable
+from streamfw.contracts.administration import Portion, Removal
 from streamfw_postgres.schema.fair import FIRST_TURN
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.schema.row_locks import ROW_LOCK_SQL

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from streamfw.administration import LogStatus, QueueStatus
 from streamfw.broker import Subscription
+from streamfw.contracts.administration import LogStatus, QueueStatus
 from streamfw_postgres.wal.change import LogSource
 from streamfw_postgres.wal.gaps import Gap, gap_sentence
 from streamfw_postgres.wal.handover import former_slots

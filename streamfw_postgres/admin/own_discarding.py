@@ -9,9 +9,9 @@ from typing import cast
 
 import asyncpg
 
-from streamfw.administration import Portion, Removal
 from streamfw.brokerkit.leases.rows import Claim, RowId
-from streamfw.tables.discarding import ROWS, ending_of
+from streamfw.brokerkit.own_tables.discarding import ROWS, ending_of
+from streamfw.contracts.administration import Portion, Removal
 from streamfw_postgres.feature import PATIENT
 from streamfw_postgres.own.rows import OwnRows
 from streamfw_postgres.own.sql import all_of

@@ -10,12 +10,12 @@ from functools import partial
 import asyncpg
 import msgspec
 
-from streamfw.administration import RetryingMessage
 from streamfw.broker import DeadLetters, QueueStatus
+from streamfw.brokerkit.own_tables import QueueTable
+from streamfw.brokerkit.own_tables.commands import as_letter, refuse_hidden, statuses
+from streamfw.brokerkit.own_tables.routes import Reader, TableRoutes
+from streamfw.contracts.administration import RetryingMessage
 from streamfw.message import Message
-from streamfw.tables import QueueTable
-from streamfw.tables.commands import as_letter, refuse_hidden, statuses
-from streamfw.tables.routes import Reader, TableRoutes
 from streamfw_postgres.own.catalog import read_shape
 from streamfw_postgres.own.checks import check_columns
 from streamfw_postgres.own.claims import ClaimSql

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 
 import asyncpg
 
+from streamfw.brokerkit.own_tables import QueueTable
+from streamfw.brokerkit.own_tables.commands import restore_row
+from streamfw.brokerkit.own_tables.routes import TableRoutes
 from streamfw.errors import BrokerRefused
-from streamfw.tables import QueueTable
-from streamfw.tables.commands import restore_row
-from streamfw.tables.routes import TableRoutes
 from streamfw_postgres.errors import translated
 from streamfw_postgres.own.sql import TableSql, all_of
 from streamfw_postgres.schema.identifiers import quoted

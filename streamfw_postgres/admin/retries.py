@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from streamfw.administration import RetryingMessage
 from streamfw.brokerkit.header_column import FAILED, last_error, readable
+from streamfw.contracts.administration import RetryingMessage
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 

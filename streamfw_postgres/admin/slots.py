@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import asdict, replace
 
-from streamfw.administration import Detail
+from streamfw.contracts.administration import Detail
 from streamfw.observe.findings import sentence
 from streamfw.util.quantities import mebibytes
 from streamfw_postgres.wal.gaps import Gap, gap_sentence

@@ -23,12 +23,12 @@ from typing import Final, Generic
 import asyncpg
 
 from streamfw.broker import Subscription
-from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.leases.rows import Row, RowId, Version
 from streamfw.brokerkit.leases.source import Home, TableSource
 from streamfw.brokerkit.leases.table import BACK, Ending, Failure, Table
 from streamfw.errors import BrokerError
 from streamfw.outcome import ACK
+from streamfw.util.cancellation import ended
 from streamfw_postgres.errors import is_locked
 from streamfw_postgres.sessions.dedicated import Connector, Cut, DedicatedConnection
 from streamfw_postgres.sessions.settings import Session

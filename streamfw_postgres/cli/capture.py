@@ -12,9 +12,9 @@ import typer
 
 from streamfw.app import App
 from streamfw.app.process import run
-from streamfw.bodies.annotations import without_none
 from streamfw.brokerkit.option_errors import WrongOptions
 from streamfw.cli.output import CommandError, reporting, say
+from streamfw.codec.type_hints import without_none
 from streamfw.config.reading import PREFIX, read_options
 from streamfw.errors import ConfigError
 from streamfw_postgres.capture import capture as capture_app

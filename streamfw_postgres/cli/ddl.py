@@ -6,10 +6,10 @@ from typing import Annotated, cast, get_args
 
 import typer
 
+from streamfw.brokerkit.own_tables.options import Form
+from streamfw.brokerkit.own_tables.routes import Reader
 from streamfw.cli.output import AppOption, BrokerUrl, CommandError, reporting
 from streamfw.config.reading import read
-from streamfw.tables.options import Form
-from streamfw.tables.routes import Reader
 from streamfw.util.printable import one_line, printable
 from streamfw_postgres.broker import PostgresBroker
 from streamfw_postgres.own.ddl import ddl_of, usual_table

@@ -13,9 +13,9 @@ import typer
 from streamfw.cli.output import AppOption, BrokerUrl, CommandError, reporting
 from streamfw.cli.typer_help import Program
 from streamfw.config.reading import read
+from streamfw.features.sqs.queues import Options
+from streamfw.features.sqs.signatures import parse_keys
 from streamfw.observe.logs import configure_logging
-from streamfw.sqs.queues import Options
-from streamfw.sqs.signatures import parse_keys
 
 from . import POSTGRES
 
@@ -48,7 +48,7 @@ def serve(
     for package in ("starlette", "uvicorn", "httptools"):
         if find_spec(package) is None:
             raise CommandError(f"the SQS server needs {package}; install it with: pip install 'streamfw[sqs]'")
-    from streamfw.sqs import server
+    from streamfw.features.sqs import server
 
     for option, value, pattern, example in (
         ("--public-url", public_url, r"https?://[^\s/?#@]+(/[^\s?#]*)?", "https://sqs.example.com"),

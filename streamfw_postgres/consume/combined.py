@@ -25,9 +25,9 @@ from typing import Any, NamedTuple, TypeAlias
 
 import asyncpg
 
-from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.signal import Signal
 from streamfw.errors import BrokerClosed, BrokerError
+from streamfw.util.cancellation import ended
 from streamfw_postgres.sessions.dedicated import Cut
 from streamfw_postgres.sessions.shared import SessionPool, SharedConnection
 

@@ -7,9 +7,9 @@ import time
 from collections.abc import Mapping
 from typing import Final
 
-from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.loop_call import LoopCall
 from streamfw.errors import BrokerError
+from streamfw.util.cancellation import ended
 
 from .upkeep import Upkeep
 

@@ -10,7 +10,7 @@ import asyncpg
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.groups import sibling_groups
-from streamfw.shared.options import Shared
+from streamfw.features.shared.options import Shared
 from streamfw_postgres.log.options import Log
 from streamfw_postgres.log.tables import INTAKE
 from streamfw_postgres.queue import Queue

@@ -15,9 +15,9 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple, Protocol
 
-from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.signal import Signal
 from streamfw.errors import BrokerError
+from streamfw.util.cancellation import ended
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.schema.members import ALL_SHARDS, SHARD_SQL
 from streamfw_postgres.sessions.shared import SharedConnection

@@ -28,12 +28,12 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.leases.rows import OpenRows, new_token
 from streamfw.brokerkit.leases.term import RENEW_AFTER, VALID_FOR, retry_pause
 from streamfw.brokerkit.trouble import Trouble
+from streamfw.contracts.limits import Permits
 from streamfw.errors import BrokerClosed, BrokerError
-from streamfw.limit import Permits
+from streamfw.util.cancellation import ended
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .deliveries import PostgresDelivery

@@ -22,9 +22,9 @@ from collections.abc import Callable
 
 import asyncpg
 
-from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerError
+from streamfw.util.cancellation import ended
 from streamfw_postgres.sessions.shared import SharedConnection
 
 from .claiming import Claimer

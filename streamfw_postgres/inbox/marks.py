@@ -10,8 +10,8 @@ from asyncpg import Record
 
 from streamfw.broker import UnitOfWork
 from streamfw.brokerkit.combining import Combined
+from streamfw.contracts.store.marks import MarkId, Marks, MarkStore, owner_name
 from streamfw.errors import BrokerRefused
-from streamfw.inbox.marks import MarkId, Marks, MarkStore, owner_name
 from streamfw_postgres.errors import DRIVER_ERRORS, translated
 from streamfw_postgres.feature import Feature
 from streamfw_postgres.schema.identifiers import placed

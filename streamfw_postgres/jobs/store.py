@@ -9,10 +9,10 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
+from streamfw.contracts.store.jobs import JobState, JobStore, Position, Record, Records
+from streamfw.contracts.store.transactions import UnitOfWork
 from streamfw.errors import BrokerRefused, PublishError, Unsupported
 from streamfw.message import Outgoing
-from streamfw.store.jobs import JobState, JobStore, Position, Record, Records
-from streamfw.store.transactions import UnitOfWork
 from streamfw_postgres.feature import Feature
 from streamfw_postgres.publish.callers import CallerTransaction
 from streamfw_postgres.publish.encoding import prepared

@@ -1,4 +1,4 @@
-"""The table of jobs. See `streamfw.store.jobs.Records`.
+"""The table of jobs. See `streamfw.contracts.store.jobs.Records`.
 
 A statement that may run in a transaction returns a single value, so that it runs on any driver of a caller. A write
 locks rows in the order of their ids.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from streamfw.store.jobs import OPEN, SET
+from streamfw.contracts.store.jobs import OPEN, SET
 from streamfw_postgres.schema.migrations import Migration, Part
 
 __all__ = ["DETAILED", "JOBS", "JOB_DETAILS", "JOB_LISTS", "STATEMENTS"]

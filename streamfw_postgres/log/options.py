@@ -7,8 +7,8 @@ from datetime import timedelta
 import msgspec
 
 from streamfw.broker import Position, Subscription
-from streamfw.shared.options import Shared
-from streamfw.shared.reader import position_mistake
+from streamfw.features.shared.options import Shared
+from streamfw.features.shared.reader import position_mistake
 
 from .tables import INTAKE
 

@@ -12,12 +12,12 @@ import asyncpg
 import msgspec
 
 from streamfw.broker import Position
-from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerError, BrokerRefused
-from streamfw.shared.contracts import ONLY_FOR, ReadableLog, SharedDelivery, Survey
-from streamfw.shared.requests import OFFSET_BITS, Scan
+from streamfw.features.shared.contracts import ONLY_FOR, ReadableLog, SharedDelivery, Survey
+from streamfw.features.shared.requests import OFFSET_BITS, Scan
+from streamfw.util.cancellation import ended
 from streamfw_postgres.schema import headers
 
 from .table import LogTable

@@ -12,8 +12,8 @@ import msgspec
 
 from streamfw.brokerkit.combining import Combined
 from streamfw.errors import BrokerError, Rejected
+from streamfw.features.shared.contracts import Removed
 from streamfw.message import Outgoing
-from streamfw.shared.contracts import Removed
 from streamfw_postgres.publish.encoding import Item, columns, prepared, text_mistake
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.sessions.dedicated import DedicatedConnection

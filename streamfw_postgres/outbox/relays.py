@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from streamfw.brokerkit import header_column
+from streamfw.contracts.store.relays import HeldRows, KnownRelay, RelayRegistry, RelayStore
 from streamfw.message import Message
-from streamfw.outbox.relay_registry import HeldRows, KnownRelay, RelayRegistry, RelayStore
 from streamfw_postgres.feature import Feature
 from streamfw_postgres.schema.identifiers import placed
 

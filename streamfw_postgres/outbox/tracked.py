@@ -7,9 +7,9 @@ from functools import partial
 from typing import TypeAlias
 
 from streamfw.brokerkit.combining import Combined
+from streamfw.contracts.store.tracked import TRACKED, StoreTransaction, TrackedMessages, TrackedStore
 from streamfw.errors import BrokerRefused
 from streamfw.message import Message, Outgoing
-from streamfw.outbox.tracked_messages import TRACKED, StoreTransaction, TrackedMessages, TrackedStore
 from streamfw_postgres.feature import Feature
 from streamfw_postgres.publish.encoding import text_mistake
 from streamfw_postgres.schema.headers import encode, readable

@@ -8,8 +8,8 @@ from typing import Final
 
 import msgspec
 
+from streamfw.brokerkit.own_tables.facts import ColumnFacts, Kind, TableFacts
 from streamfw.errors import BrokerRefused
-from streamfw.tables.facts import ColumnFacts, Kind, TableFacts
 
 __all__ = ["Column", "Shape", "read_shape"]
 

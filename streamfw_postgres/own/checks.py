@@ -1,4 +1,4 @@
-"""The rules that only Postgres has for a service's table, beside those of `streamfw.tables.rules`."""
+"""The rules that only Postgres has for a service's table, beside those of `streamfw.brokerkit.own_tables.rules`."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import logging
 from collections.abc import Iterator, Sequence
 
 from streamfw.broker import Subscription
+from streamfw.brokerkit.own_tables import QueueTable
+from streamfw.brokerkit.own_tables.options import WRITTEN
+from streamfw.brokerkit.own_tables.rules import Reading, column_mistakes, index_columns, subscriber_mistakes
 from streamfw.errors import BrokerRefused
-from streamfw.tables import QueueTable
-from streamfw.tables.options import WRITTEN
-from streamfw.tables.rules import Reading, column_mistakes, index_columns, subscriber_mistakes
 from streamfw_postgres.schema.identifiers import quoted
 
 from .catalog import Shape

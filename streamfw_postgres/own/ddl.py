@@ -10,9 +10,9 @@ from enum import Enum
 from typing import Final
 from uuid import UUID
 
-from streamfw.bodies.row_types import Wanted
-from streamfw.tables.options import Form, QueueTable
-from streamfw.tables.routes import Reader
+from streamfw.brokerkit.own_tables.options import Form, QueueTable
+from streamfw.brokerkit.own_tables.routes import Reader
+from streamfw.codec.row_types import Wanted
 from streamfw_postgres.publish.notifications import address_of
 from streamfw_postgres.schema.identifiers import quoted
 from streamfw_postgres.store.scripts import literal

@@ -7,9 +7,9 @@ from itertools import count
 from typing import Final
 
 from streamfw.brokerkit.leases.table import DEAD, DEFER, DONE, RETRY, Ending
+from streamfw.brokerkit.own_tables.placeholders import filled
+from streamfw.brokerkit.own_tables.rows import PENDING, TableRow
 from streamfw.outcome import ACK, DeadLetter
-from streamfw.tables.placeholders import filled
-from streamfw.tables.rows import PENDING, TableRow
 from streamfw_postgres.schema.identifiers import quoted
 from streamfw_postgres.store.scripts import literal
 

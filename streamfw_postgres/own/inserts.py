@@ -16,11 +16,11 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from streamfw.brokerkit.own_tables import QueueTable
+from streamfw.brokerkit.own_tables.filling import new_values
+from streamfw.brokerkit.own_tables.publishing import rejected, values_of, without_years
 from streamfw.errors import PublishError, TooLarge
 from streamfw.message import Outgoing
-from streamfw.tables import QueueTable
-from streamfw.tables.filling import new_values
-from streamfw.tables.publishing import rejected, values_of, without_years
 from streamfw_postgres.publish.notifications import address_of
 from streamfw_postgres.publish.storing import Fetch
 from streamfw_postgres.schema.identifiers import quoted

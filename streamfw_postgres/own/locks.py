@@ -9,7 +9,7 @@ import asyncpg
 
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.leases.table import DONE, Ending
-from streamfw.tables.rows import Spared, TableRow
+from streamfw.brokerkit.own_tables.rows import Spared, TableRow
 from streamfw_postgres.rowlock.locked_claims import HandlerClaimConnection, LockedClaim, nothing
 from streamfw_postgres.sessions.dedicated import DedicatedConnection, PinnedConnection
 from streamfw_postgres.sessions.pool import HandlerPool

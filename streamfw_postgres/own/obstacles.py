@@ -8,8 +8,8 @@ from typing import Final
 import asyncpg
 
 from streamfw.brokerkit.leases.rows import RowId
+from streamfw.brokerkit.own_tables.rows import Obstacle
 from streamfw.errors import BrokerRefused
-from streamfw.tables.rows import Obstacle
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .claims import ClaimSql

@@ -13,12 +13,12 @@ from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.leases.table import DEAD, DONE, RETRY, Ending
 from streamfw.brokerkit.leases.term import term_of
+from streamfw.brokerkit.own_tables import QueueTable
+from streamfw.brokerkit.own_tables.rows import TableRow
+from streamfw.brokerkit.own_tables.rules import body_columns, check_lost_columns, warn_of_index
+from streamfw.brokerkit.own_tables.source import RowSource
 from streamfw.errors import BrokerRefused
 from streamfw.outcome import DeadLetter
-from streamfw.tables import QueueTable
-from streamfw.tables.rows import TableRow
-from streamfw.tables.rules import body_columns, check_lost_columns, warn_of_index
-from streamfw.tables.source import RowSource
 from streamfw_postgres.advisory.locks import AdvisoryLocks
 from streamfw_postgres.consume.host import Host
 from streamfw_postgres.consume.settling import LOCK_TIMEOUT

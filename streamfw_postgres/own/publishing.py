@@ -9,12 +9,12 @@ from functools import partial
 import asyncpg
 
 from streamfw.brokerkit.combining import Combined
+from streamfw.brokerkit.own_tables import QueueTable
+from streamfw.brokerkit.own_tables.publishing import rejected
+from streamfw.brokerkit.own_tables.routes import Answers
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, PublishError, Unavailable
-from streamfw.failures.publishes import caused
+from streamfw.errors.publishes import caused
 from streamfw.message import Outgoing
-from streamfw.tables import QueueTable
-from streamfw.tables.publishing import rejected
-from streamfw.tables.routes import Answers
 from streamfw_postgres.errors import is_data_error
 from streamfw_postgres.publish.notifications import address_of
 from streamfw_postgres.publish.publisher import failure

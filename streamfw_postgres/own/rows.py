@@ -14,10 +14,8 @@ import asyncpg
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.rows import Claim, RowId
 from streamfw.brokerkit.leases.table import BACK, DEAD, DONE, Ending, Failure, letter_headers
-from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
-from streamfw.outcome import ACK
-from streamfw.tables.letters import ROW, ROW_OF
-from streamfw.tables.rows import (
+from streamfw.brokerkit.own_tables.letters import ROW, ROW_OF
+from streamfw.brokerkit.own_tables.rows import (
     PENDING,
     FencedRows,
     Obstructed,
@@ -27,6 +25,8 @@ from streamfw.tables.rows import (
     attempts_after,
     recoveries,
 )
+from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw.outcome import ACK
 from streamfw_postgres.errors import MIGRATE, is_locked
 from streamfw_postgres.schema import headers
 from streamfw_postgres.schema.headers import ASKING

@@ -11,10 +11,10 @@ import asyncpg
 
 from streamfw.broker import Delivery, Subscription, UnitOfWork
 from streamfw.brokerkit.leases.rows import Claim
+from streamfw.brokerkit.own_tables.locked import LockedSource, Locking
+from streamfw.brokerkit.own_tables.rows import Rows, Spared, TableRow
+from streamfw.brokerkit.own_tables.source import RowSource
 from streamfw.errors import LeaseLost
-from streamfw.tables.locked import LockedSource, Locking
-from streamfw.tables.rows import Rows, Spared, TableRow
-from streamfw.tables.source import RowSource
 from streamfw_postgres.advisory.locks import AdvisoryLocks, LockedTable
 from streamfw_postgres.consume.host import Host
 from streamfw_postgres.rowlock.transaction import LockedTransaction

@@ -12,8 +12,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from streamfw.brokerkit.leases.rows import RowId
-from streamfw.tables import QueueTable
-from streamfw.tables.filling import CLEARED, Time, Value, blank, fresh_values
+from streamfw.brokerkit.own_tables import QueueTable
+from streamfw.brokerkit.own_tables.filling import CLEARED, Time, Value, blank, fresh_values
 from streamfw_postgres.schema.identifiers import quoted
 from streamfw_postgres.store.scripts import literal
 
@@ -123,7 +123,7 @@ class TableSql:
     # -- values
 
     def value(self, role: str, value: Value) -> str:
-        """Return a value of `streamfw.tables.filling` as SQL."""
+        """Return a value of `streamfw.brokerkit.own_tables.filling` as SQL."""
         column = self.column(role)
         if isinstance(value, Time):
             text = self.stored(role, NOW if value is Time.NOW else f"'epoch'::{self._timestamp(role)}")

@@ -12,10 +12,10 @@ import asyncpg
 
 from streamfw.broker import Settlement
 from streamfw.brokerkit.leases.rows import RowId
+from streamfw.brokerkit.own_tables.rows import TableRow
+from streamfw.brokerkit.own_tables.source import RowSource
 from streamfw.errors import LeaseLost
 from streamfw.outcome import Ack, Outcome
-from streamfw.tables.rows import TableRow
-from streamfw.tables.source import RowSource
 from streamfw_postgres.consume.host import Host
 from streamfw_postgres.store.scripts import Statement
 from streamfw_postgres.store.transaction import PooledTransaction

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from streamfw.brokerkit.addresses import same_broker
-from streamfw.brokerkit.cancellation import to_its_end
 from streamfw.errors import BrokerError
+from streamfw.util.addresses import same_broker
+from streamfw.util.cancellation import to_its_end
 from streamfw.util.waiting import with_loop
 from streamfw_postgres.addresses import address_of_dsn, database_address
 from streamfw_postgres.sessions.dedicated import DedicatedConnection

@@ -10,12 +10,12 @@ from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
+from streamfw.brokerkit.own_tables.routes import TableRoutes
+from streamfw.brokerkit.store.caller_unit import CallerUnit, Committed
+from streamfw.contracts.store.transactions import Transactions
 from streamfw.errors import BrokerError, BrokerRefused, PublishError
 from streamfw.message import Outgoing
 from streamfw.outcome import Outcome
-from streamfw.store.caller_unit import CallerUnit, Committed
-from streamfw.store.transactions import Transactions
-from streamfw.tables.routes import TableRoutes
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import asyncpg
 
+from streamfw.brokerkit.own_tables.routes import TableRoutes
 from streamfw.errors import BrokerError, BrokerRefused, OutcomeUnknown, PublishError
-from streamfw.failures.publishes import TransactionFailed
+from streamfw.errors.publishes import TransactionFailed
 from streamfw.message import Outgoing
-from streamfw.tables.routes import TableRoutes
 from streamfw.unit_of_work import too_late
 from streamfw_postgres.errors import DRIVER_ERRORS, translated
 

@@ -22,10 +22,10 @@ from weakref import WeakValueDictionary
 
 import asyncpg
 
-from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.leases.line import Line
+from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.errors import BrokerClosed, BrokerError
-from streamfw.tables import QueueTable
+from streamfw.util.cancellation import ended
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.sessions.turns import Turns

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Protocol, TypeAlias
 
+from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.errors import BrokerError, PublishError, Rejected, Unavailable, Unroutable
 from streamfw.message import Outgoing, Placed
-from streamfw.tables import QueueTable
 
 from .encoding import Item, columns, prepared, text_mistake
 from .publisher import failure

@@ -8,8 +8,16 @@ import msgspec
 
 from streamfw.brokerkit.leases.rows import new_token
 from streamfw.brokerkit.leases.term import term_of
-from streamfw.limit import RateClaim, RateGrant, Rates, RateStore
-from streamfw.store.permits import PermitClaim, PermitGrant, PermitStore, StoredPermits
+from streamfw.contracts.limits import (
+    PermitClaim,
+    PermitGrant,
+    PermitStore,
+    RateClaim,
+    RateGrant,
+    Rates,
+    RateStore,
+    StoredPermits,
+)
 from streamfw_postgres.feature import Feature
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.schema.migrations import current_version

@@ -1,4 +1,4 @@
-"""The table of rates: the handlers that each process has begun, or may begin. See `streamfw.limit.Rates`."""
+"""The table of rates: the handlers that each process has begun, or may begin. See `streamfw.contracts.limits.Rates`."""
 
 from __future__ import annotations
 

@@ -9,9 +9,9 @@ from typing import Any
 import asyncpg
 
 from streamfw.brokerkit.combining import Combined
+from streamfw.contracts.store.schedules import ScheduleStore
 from streamfw.errors import BrokerUnavailable
 from streamfw.message import Outgoing
-from streamfw.scheduling.store import ScheduleStore
 from streamfw_postgres.feature import Feature
 from streamfw_postgres.publish.statements import statements_of
 from streamfw_postgres.publish.storing import TransactionStore

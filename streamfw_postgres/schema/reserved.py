@@ -1,4 +1,4 @@
-"""The reserved permits of a group; see `streamfw.store.permits`.
+"""The reserved permits of a group; see `streamfw.contracts.limits`.
 
 A process that has some, or waits for one, has a row of ``member`` with `reserved`, beside the row of its source.
 Sources of earlier releases divide the limit with ``share_keys``, and take only the permits that no row has. While one

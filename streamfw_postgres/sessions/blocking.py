@@ -11,7 +11,7 @@ from typing import Any, cast
 import psycopg
 
 from streamfw.brokerkit.keepalive import IDLE, INTERVAL, PROBES
-from streamfw.store.sql import in_thread
+from streamfw.contracts.store.sql import in_thread
 
 from .login import KEEPALIVES, Login
 from .settings import Session

@@ -18,9 +18,9 @@ from urllib.parse import parse_qsl
 
 import asyncpg
 
-from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.secrets import Secret, SecretUnavailable
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, redact
+from streamfw.util.cancellation import ended
 from streamfw_postgres.errors import DRIVER_ERRORS, refuses_login, refuses_tls, translated
 from streamfw_postgres.private import ASYNCPG
 

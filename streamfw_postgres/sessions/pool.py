@@ -11,8 +11,8 @@ from typing import Any, cast
 import asyncpg
 from asyncpg.pool import PoolConnectionProxy
 
+from streamfw.contracts.store.watch import SilenceCheck
 from streamfw.errors import BrokerClosed, BrokerUnavailable
-from streamfw.store.watch import SilenceCheck
 from streamfw_postgres.errors import DRIVER_ERRORS, translated
 
 from .dedicated import Connector
@@ -94,7 +94,7 @@ class HandlerPool:
             raise translated(error, "connecting for a handler's transaction") from error
 
     async def connect(self, blocking: bool) -> object:
-        """Open a connection beside the pool; see `streamfw.store.sql.Origin`."""
+        """Open a connection beside the pool; see `streamfw.contracts.store.sql.Origin`."""
         session = await self._connect("handler", {})
         if not blocking:
             return session

@@ -15,9 +15,9 @@ from typing import Any, Final, Literal, TypeAlias
 import asyncpg
 from asyncpg.transaction import Transaction
 
+from streamfw.contracts.store.watch import StatementWatch
 from streamfw.deprecated.imports import keep_names
 from streamfw.errors import BrokerUnavailable
-from streamfw.store.watch import StatementWatch
 
 from .older_asyncpg import LEAKS_CANCELLATIONS, outlast_cancellation
 

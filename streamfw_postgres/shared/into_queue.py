@@ -7,10 +7,10 @@ import logging
 import asyncpg
 
 from streamfw.errors import BrokerUnavailable
+from streamfw.features.shared.contracts import ONLY_FOR, JournalStore, is_for
+from streamfw.features.shared.handover import FORGOTTEN
+from streamfw.features.shared.replica import Replica
 from streamfw.message import Message
-from streamfw.shared.contracts import ONLY_FOR, JournalStore, is_for
-from streamfw.shared.handover import FORGOTTEN
-from streamfw.shared.replica import Replica
 from streamfw_postgres.feature import PATIENT
 from streamfw_postgres.log.reading import OpenLog
 from streamfw_postgres.log.table import LogTable, statement

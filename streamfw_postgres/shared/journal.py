@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from streamfw.shared.contracts import Journal, Removed, Tail
+from streamfw.features.shared.contracts import Journal, Removed, Tail
 from streamfw_postgres.log.table import LogHost, statement
 
 _APPEND = "call {schema}.journal_append($1, $2, $3, $4, null, null)"

@@ -15,16 +15,16 @@ from typing import Final
 import asyncpg
 from msgspec.structs import replace
 
-from streamfw.administration import Portion, Removal, RetryingMessage
 from streamfw.broker import DeadLetters, QueueStatus, Subscription
+from streamfw.contracts.administration import Portion, Removal, RetryingMessage
 from streamfw.errors import BrokerError, BrokerRefused, Unsupported
+from streamfw.features.shared.contracts import JournalStore, Removed
+from streamfw.features.shared.discarding import SharedRemoval
+from streamfw.features.shared.handover import FORGOTTEN, forget, mark_forgotten
+from streamfw.features.shared.inspection import inspecting, retries_in, status_of, waiting_in
+from streamfw.features.shared.source import SharedSources
+from streamfw.features.sqs.contracts import GROUP as SQS_GROUP
 from streamfw.message import Message
-from streamfw.shared.contracts import JournalStore, Removed
-from streamfw.shared.discarding import SharedRemoval
-from streamfw.shared.handover import FORGOTTEN, forget, mark_forgotten
-from streamfw.shared.inspection import inspecting, retries_in, status_of, waiting_in
-from streamfw.shared.source import SharedSources
-from streamfw.sqs.contracts import GROUP as SQS_GROUP
 from streamfw_postgres.admin.administration import PostgresAdministration
 from streamfw_postgres.consume.polling import Poll, Poller
 from streamfw_postgres.errors import is_locked

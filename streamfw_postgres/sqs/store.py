@@ -9,13 +9,13 @@ from datetime import timedelta
 import asyncpg
 import msgspec
 
+from streamfw.features.shared.contracts import Removed
+from streamfw.features.shared.handover import mark_forgotten
+from streamfw.features.shared.reader import Reader
+from streamfw.features.sqs.budget import Budget
+from streamfw.features.sqs.contents import EXTRAS
+from streamfw.features.sqs.contracts import GROUP, RETENTION, Catalog, Definition, Sent, SqsStore, StoredQueue
 from streamfw.message import Outgoing
-from streamfw.shared.contracts import Removed
-from streamfw.shared.handover import mark_forgotten
-from streamfw.shared.reader import Reader
-from streamfw.sqs.budget import Budget
-from streamfw.sqs.contents import EXTRAS
-from streamfw.sqs.contracts import GROUP, RETENTION, Catalog, Definition, Sent, SqsStore, StoredQueue
 from streamfw_postgres.log.options import Log
 from streamfw_postgres.log.reading import OpenLog
 from streamfw_postgres.log.table import LogTable, statement

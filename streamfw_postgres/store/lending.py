@@ -10,9 +10,9 @@ from typing import Annotated, Any, Final, TypeAlias, TypeVar, cast
 import asyncpg
 from asyncpg.pool import PoolConnectionProxy
 
+from streamfw.contracts.store.sql import Loan, SqlStore
 from streamfw.errors import BrokerRefused, BrokerUnavailable
-from streamfw.parameters import Borrowed
-from streamfw.store.sql import Loan, SqlStore
+from streamfw.vocabulary.parameters import Borrowed
 from streamfw_postgres.errors import DRIVER_ERRORS
 from streamfw_postgres.private import PSYCOPG
 from streamfw_postgres.sessions.pool import HandlerPool

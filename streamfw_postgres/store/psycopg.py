@@ -13,7 +13,7 @@ import psycopg
 from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow, tuple_row
 
-from streamfw.store.sql import in_thread
+from streamfw.contracts.store.sql import in_thread
 from streamfw_postgres.private import PSYCOPG, force_autocommit
 
 __all__ = ["PsycopgLink"]

@@ -13,12 +13,12 @@ import asyncpg
 from asyncpg.transaction import Transaction, TransactionState
 
 from streamfw.broker import UnitOfWork
+from streamfw.brokerkit.store.time_limits import limit_reached
+from streamfw.contracts.store.sql import is_outdated_plan
+from streamfw.contracts.store.watch import LOCK_WAIT, StatementWatch
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, PublishError
 from streamfw.message import Outgoing
 from streamfw.outcome import Ack, Outcome
-from streamfw.store.sql import is_outdated_plan
-from streamfw.store.time_limits import limit_reached
-from streamfw.store.watch import LOCK_WAIT, StatementWatch
 from streamfw.unit_of_work import refusals
 from streamfw_postgres.errors import DRIVER_ERRORS, translated
 from streamfw_postgres.sessions.pool import HandlerPool, end, is_ended

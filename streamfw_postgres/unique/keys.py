@@ -9,12 +9,12 @@ from collections.abc import Sequence
 
 import asyncpg
 
-from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.header_column import rescheduled
 from streamfw.brokerkit.trouble import Trouble
+from streamfw.contracts.unique import UniqueMessages
 from streamfw.errors import BrokerClosed, BrokerError, BrokerUnavailable, PublishError
 from streamfw.message import Outgoing
-from streamfw.unique import UniqueMessages
+from streamfw.util.cancellation import ended
 from streamfw_postgres.errors import is_locked
 from streamfw_postgres.feature import Feature
 from streamfw_postgres.publish.statements import PublishStatements

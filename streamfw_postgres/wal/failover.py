@@ -13,8 +13,8 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
-from streamfw.brokerkit.cancellation import ended
 from streamfw.errors import BrokerError
+from streamfw.util.cancellation import ended
 from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.sessions.database import Database
 from streamfw_postgres.sessions.dedicated import DedicatedConnection

@@ -29,10 +29,10 @@ from typing import Final, TypeVar, cast
 import asyncpg
 
 from streamfw.broker import Health
-from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.signal import Signal
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw.util.cancellation import ended
 from streamfw_postgres.optional_facts import fetch_facts
 
 from .continuity import Continuity

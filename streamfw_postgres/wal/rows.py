@@ -15,10 +15,10 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from streamfw.bodies.annotations import without_none
-from streamfw.bodies.row_types import RowType, Wanted
 from streamfw.change import Change
 from streamfw.codec import JsonCodec
+from streamfw.codec.row_types import RowType, Wanted
+from streamfw.codec.type_hints import without_none
 from streamfw.errors import BrokerRefused
 
 from .pgoutput import UNCHANGED, ChangedRow, Relation

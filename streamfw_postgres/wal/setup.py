@@ -12,8 +12,8 @@ import asyncpg
 import msgspec
 
 from streamfw.broker import Subscription
-from streamfw.brokerkit.cancellation import ended
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw.util.cancellation import ended
 from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 

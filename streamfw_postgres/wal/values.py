@@ -18,7 +18,7 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from streamfw.bodies.row_types import Wanted, decimal_of, json_value, number_value
+from streamfw.codec.row_types import Wanted, decimal_of, json_value, number_value
 
 __all__ = [
     "SESSION",

@@ -18,7 +18,6 @@ import aiormq.exceptions
 
 from streamfw.broker import DeadLetters
 from streamfw.brokerkit.backoff import backoff
-from streamfw.brokerkit.cancellation import to_its_end
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable, Unroutable
 from streamfw.message import (
     DEAD_LETTER_HEADERS,
@@ -32,6 +31,7 @@ from streamfw.message import (
     Message,
     Outgoing,
 )
+from streamfw.util.cancellation import to_its_end
 from streamfw.util.printable import one_line
 from streamfw_rabbit.amqp.channel import Properties
 from streamfw_rabbit.amqp.declaring_channel import DeclaringChannel

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import aiormq.exceptions
 
-from streamfw.administration import PORTION
+from streamfw.contracts.administration import PORTION
 from streamfw.errors import Unsupported
 from streamfw.message import Message
 from streamfw_rabbit.amqp.declaring_channel import DeclaringChannel

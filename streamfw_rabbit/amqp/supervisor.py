@@ -28,9 +28,9 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Final, TypeAlias
 
-from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.secrets import SecretUnavailable
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw.util.cancellation import ended
 from streamfw_rabbit.errors import Closed
 
 from .channel import Channel

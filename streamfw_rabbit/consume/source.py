@@ -33,7 +33,6 @@ from operator import attrgetter
 from typing import Final
 
 from streamfw.broker import Delivery, Health, Settlement, Source, Subscription
-from streamfw.brokerkit.cancellation import ended
 from streamfw.errors import (
     BrokerClosed,
     BrokerError,
@@ -43,6 +42,7 @@ from streamfw.errors import (
     Unsupported,
 )
 from streamfw.outcome import ACK, Ack, Drop, Retry
+from streamfw.util.cancellation import ended
 from streamfw_rabbit.admin.dead_letters import keep_adopting
 from streamfw_rabbit.amqp.channel import Channel, RawDelivery
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor, ServerConnection

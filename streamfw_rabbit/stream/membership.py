@@ -29,10 +29,10 @@ from typing import Final
 
 from streamfw.broker import Delivery, Health, Subscription
 from streamfw.brokerkit.backoff import backoff
-from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.signal import Signal
+from streamfw.contracts.store.offsets import Bookmark, OffsetStore, Place
 from streamfw.errors import BrokerError, BrokerUnavailable
-from streamfw.store.offsets import Bookmark, OffsetStore, Place
+from streamfw.util.cancellation import ended
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor, ServerConnection
 from streamfw_rabbit.settings import Settings
 from streamfw_rabbit.topology.declarations import declare, declared, is_missing

@@ -26,11 +26,11 @@ from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 from urllib.parse import unquote, urlsplit
 
-from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.secrets import Password, Secret
 from streamfw.brokerkit.spelling import clean_url
+from streamfw.contracts.store.offsets import Bookmark, OffsetStore, Place
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable, redact
-from streamfw.store.offsets import Bookmark, OffsetStore, Place
+from streamfw.util.cancellation import ended
 from streamfw_rabbit.private import RSTREAM
 
 if TYPE_CHECKING:

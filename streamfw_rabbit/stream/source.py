@@ -19,7 +19,6 @@ from contextlib import suppress
 from typing import Final
 
 from streamfw.broker import Delivery, Health, Position, Settlement, Source, Subscription
-from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.signal import Signal
 from streamfw.errors import (
     BrokerClosed,
@@ -31,6 +30,7 @@ from streamfw.errors import (
     Unsupported,
 )
 from streamfw.outcome import ACK, Ack, Drop
+from streamfw.util.cancellation import ended
 from streamfw_rabbit.amqp.channel import RawDelivery
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.consume.notebook import Note, Notebook

@@ -11,8 +11,8 @@ import msgspec
 
 from streamfw.broker import Capabilities, Position, Route, Subscription
 from streamfw.brokerkit.watermark import Watermark
+from streamfw.contracts.store.offsets import OffsetStore
 from streamfw.message import EXPIRES, ORIGIN_OFFSET, REPLY_TO, Headers
-from streamfw.store.offsets import OffsetStore
 from streamfw_rabbit.amqp.channel import FieldValue, Properties, RawDelivery
 from streamfw_rabbit.amqp.message_headers import key_of, malformed, with_expiration
 from streamfw_rabbit.consume.delivery import RabbitDelivery
@@ -62,8 +62,8 @@ class Stream(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     ``<name>.<group>.reader`` while it is connected.
 
     - `name`: name of the queue. Publishing to this name adds to the stream, unless an exchange has the same name.
-    - `store`: where offsets are stored; see `streamfw.store.offsets`. Required, because without it each process
-      would start again.
+    - `store`: where offsets are stored; see `streamfw.contracts.store.offsets`. Required, because without it each
+      process would start again.
     - `offset`: where a group without a stored offset starts, and every group after the stream was deleted and
       recreated. ``first``: the first existing message. ``last``: the beginning of the last chunk (a group of messages
       that the server has written together). ``next``: new messages only. Or a time with a time zone (starts at the

@@ -7,7 +7,7 @@ import time
 from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
-from streamfw.administration import DeadLetters
+from streamfw.contracts.administration import DeadLetters
 from streamfw.errors import NotPutBack
 from streamfw.message import ORIGIN, ORIGIN_GROUP, Message, original_headers
 from streamfw_redis.client import Client, Script

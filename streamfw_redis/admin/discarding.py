@@ -16,8 +16,8 @@ from typing import Any, Final
 
 import msgspec
 
-from streamfw.administration import Portion, Removal
 from streamfw.broker import Subscription
+from streamfw.contracts.administration import Portion, Removal
 from streamfw_redis.client import Argument, Client, Script
 from streamfw_redis.consume.scripts import GROUP_LUA
 from streamfw_redis.layout import LATER, content_of, fields_of, group_keys, message_of, raw, script_keys, text

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 from typing import Final
 
-from streamfw.administration import QueueStatus
 from streamfw.broker import Subscription
+from streamfw.contracts.administration import QueueStatus
 from streamfw.message import Message
 from streamfw_redis.client import Client, Script
 from streamfw_redis.consume.scripts import GROUP_LUA

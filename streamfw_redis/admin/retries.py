@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from streamfw.administration import RetryingMessage
+from streamfw.contracts.administration import RetryingMessage
 from streamfw_redis.client import Client, Script
 from streamfw_redis.consume.scripts import GROUP_LUA
 from streamfw_redis.layout import ATTEMPTS, content_of, raw, script_keys, text

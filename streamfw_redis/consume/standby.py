@@ -15,8 +15,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
-from streamfw.brokerkit.cancellation import ended
 from streamfw.errors import BrokerError
+from streamfw.util.cancellation import ended
 from streamfw_redis.client import Client
 
 from .watcher import Positions, earliest, first_entries

@@ -18,8 +18,8 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final, TypeAlias
 
-from streamfw.brokerkit.cancellation import ended
 from streamfw.errors import BrokerError
+from streamfw.util.cancellation import ended
 from streamfw_redis.client import Client, Script
 from streamfw_redis.wire import Socket, pack
 

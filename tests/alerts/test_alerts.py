@@ -16,10 +16,10 @@ from streamfw import App, subscriber
 from streamfw.broker import Health
 from streamfw.change import Change
 from streamfw.cli.alerts import alerts
+from streamfw.features.shared.options import Shared
 from streamfw.observe.diagnosis import Diagnosis
 from streamfw.observe.metrics import KNOWN, collect
 from streamfw.observe.prometheus import collector
-from streamfw.shared.options import Shared
 from streamfw_postgres import Log, SlotWatch, Wal
 from tests.helpers import eventually
 from tests.postgres.wal import conftest as wal

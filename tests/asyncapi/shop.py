@@ -14,7 +14,7 @@ from streamfw import App, Batch, Drop, Header, Message, Publisher, every, subscr
 from streamfw.change import Change
 from streamfw.codec import MsgpackCodec
 from streamfw.debezium import DebeziumEnvelope
-from streamfw.shared.options import Shared
+from streamfw.features.shared.options import Shared
 from streamfw_kafka import Topic
 from streamfw_postgres import PostgresOffsets, QueueTable, Wal
 from streamfw_rabbit import Exchange, RabbitQueue, Stream

@@ -5,10 +5,10 @@ from contextlib import closing
 
 from streamfw import subscriber
 from streamfw.broker import Capabilities
-from streamfw.limit import RateStore
+from streamfw.contracts.limits import RateStore
+from streamfw.contracts.store.schedules import ScheduleStore
+from streamfw.contracts.unique import UniqueMessages
 from streamfw.memory import MemoryBroker
-from streamfw.scheduling.store import ScheduleStore
-from streamfw.unique import UniqueMessages
 
 
 class Bare(MemoryBroker):

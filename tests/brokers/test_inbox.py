@@ -11,12 +11,12 @@ import pytest
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 
 from streamfw import App, Backoff, Batch, Message, UnitConnection, subscriber
-from streamfw.delivery import Delivery
 from streamfw.errors import BrokerRefused
 from streamfw.inbox import Inbox
 from streamfw.inbox import inbox as inbox_module
 from streamfw.inbox.identity import Scope
 from streamfw.memory import MemoryBroker
+from streamfw.message.delivery import Delivery
 from streamfw.unit_of_work import after_commit
 from streamfw_postgres import PostgresBroker
 from streamfw_postgres.inbox.tables import INBOX, InboxStatements

@@ -10,12 +10,12 @@ import psycopg
 import pytest
 
 from streamfw import App, Backoff, DeadLetter, subscriber
+from streamfw.brokerkit.sql.job_lists import list_query
+from streamfw.contracts.store.jobs import Record
 from streamfw.errors import BrokerRefused
 from streamfw.jobs import Finished, Jobs, JobStore, Ledger, Progress, ledger
 from streamfw.jobs.listing import STATES, list_jobs
 from streamfw.jobs.lookup import look_up
-from streamfw.sql.job_lists import list_query
-from streamfw.store.jobs import Record
 from streamfw_mysql.dialect import MySqlDialect, filled
 from streamfw_postgres.jobs.tables import STATEMENTS
 from streamfw_postgres.sessions.settings import PLANS

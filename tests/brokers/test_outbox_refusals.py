@@ -9,16 +9,16 @@ from dataclasses import replace
 import pytest
 
 from streamfw import App, Backoff, Message, Outgoing, Publisher, subscriber
-from streamfw.administration import Administration
 from streamfw.broker import Subscription
+from streamfw.brokerkit.own_tables import QueueTable
+from streamfw.contracts.administration import Administration
+from streamfw.contracts.store.relays import RelayStore
 from streamfw.errors import Blocked, BrokerRefused, Rejected, Unavailable, Unroutable
-from streamfw.failures.publishes import caused, lacks_right
+from streamfw.errors.publishes import caused, lacks_right
 from streamfw.memory.broker import MemoryBroker, MemoryConnection
 from streamfw.outbox import Outbox, held, leftovers, refusals, relay
 from streamfw.outbox.outbox import name_of
-from streamfw.outbox.relay_registry import RelayStore
 from streamfw.outbox.sharing import Sharing
-from streamfw.tables import QueueTable
 from streamfw_kafka import KafkaBroker
 from streamfw_mysql import MySqlBroker
 from streamfw_postgres import PostgresBroker

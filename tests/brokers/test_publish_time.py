@@ -11,9 +11,9 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from streamfw import App, Message, Shared
-from streamfw.administration import Administration
 from streamfw.broker import Subscription
-from streamfw.tables.options import QueueTable
+from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.contracts.administration import Administration
 from streamfw_mysql import MySqlBroker
 from streamfw_postgres import Log, PostgresBroker
 from streamfw_sqlite import SqliteBroker

@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from streamfw import App, Limit, subscriber
-from streamfw.runtime import reservations
+from streamfw.features.limits import reservations
 from streamfw_postgres.schema import migrations
 from streamfw_postgres.schema.queues import QUEUES
 from tests.helpers import eventually, pumps_of
@@ -36,7 +36,7 @@ def claims(monkeypatch):
 
 async def test_a_message_costs_no_request_while_permits_are_left(url, claims, monkeypatch):
     monkeypatch.setattr(reservations, "_LOOK", 600.0)
-    monkeypatch.setattr("streamfw.runtime.gate.SPARES", 600.0)
+    monkeypatch.setattr("streamfw.features.limits.gate.SPARES", 600.0)
     handled = []
 
     @subscriber("q", limit=Limit(8))

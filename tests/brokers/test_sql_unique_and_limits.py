@@ -10,9 +10,9 @@ import pytest
 from streamfw import App, subscriber
 from streamfw.broker import Settlement, Subscription
 from streamfw.brokerkit.leases.rows import Claim
+from streamfw.brokerkit.sql.unique import sweep
 from streamfw.errors import Duplicate, Unavailable
 from streamfw.outcome import ACK
-from streamfw.sql.unique import sweep
 from streamfw_mysql import MySqlBroker, Queue, migrate
 from tests.helpers import eventually
 
@@ -110,7 +110,7 @@ async def test_a_key_follows_the_copies_for_the_first_groups(site):
 
 
 async def test_only_the_keys_of_finished_messages_are_removed(site, monkeypatch):
-    monkeypatch.setattr("streamfw.sql.unique._PAGE", 2)
+    monkeypatch.setattr("streamfw.brokerkit.sql.unique._PAGE", 2)
     async with site.app().running() as app:
         for number, key in enumerate(("a", "b", "waits", "window", "z")):
             await app.publish_unique("q", number, key, window=3600 * (key == "window"), message_id=key)

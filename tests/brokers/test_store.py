@@ -18,11 +18,11 @@ from streamfw import App, Backoff, Batch, Limit, Message, Publisher, Shared, Syn
 from streamfw.broker import Delivery, Subscription
 from streamfw.cli.commands import make_program
 from streamfw.errors import Duplicate, Rejected, Unsupported
+from streamfw.features.limits import reservations
 from streamfw.inbox import Inbox
 from streamfw.integrations.sync import SyncApp
 from streamfw.orm.sqlalchemy import Sessions
 from streamfw.outbox import Outbox, Tracked
-from streamfw.runtime import reservations
 from streamfw.testing import TestApp
 from streamfw_kafka import Topic
 from streamfw_kafka.errors import response_error, translated

@@ -6,8 +6,8 @@ import pytest
 
 from streamfw import App, Backoff, Headers, Message, subscriber
 from streamfw.broker import Subscription
+from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.memory.broker import MemoryBroker
-from streamfw.tables import QueueTable
 from streamfw_mysql import MySqlBroker
 from streamfw_postgres import PostgresBroker
 from streamfw_sqlite import SqliteBroker

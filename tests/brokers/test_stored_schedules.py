@@ -8,9 +8,9 @@ import pytest
 
 from streamfw import App, cron, every
 from streamfw.component import Component
+from streamfw.features.scheduling import Cron
+from streamfw.features.scheduling.scheduler import Scheduler
 from streamfw.memory.broker import MemoryBroker
-from streamfw.scheduling import Cron
-from streamfw.scheduling.scheduler import Scheduler
 from streamfw_postgres import PostgresBroker
 from tests.helpers import eventually
 
@@ -31,7 +31,7 @@ def clock(monkeypatch):
     """The time of day, in a list. It moves only when the test moves it."""
     now = [at("2026-06-01T12:00Z")]
     monkeypatch.setattr(Scheduler, "now", lambda self: now[0])
-    monkeypatch.setattr("streamfw.scheduling.scheduler._LOOK", 0.02)
+    monkeypatch.setattr("streamfw.features.scheduling.scheduler._LOOK", 0.02)
     return now
 
 

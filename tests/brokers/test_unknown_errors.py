@@ -10,7 +10,7 @@ from asyncmy.errors import OperationalError
 
 from streamfw import App, subscriber
 from streamfw.errors import BrokerRefused, Rejected, UnknownRefusal
-from streamfw.failures.publishes import never_succeeds
+from streamfw.errors.publishes import never_succeeds
 from streamfw.memory.broker import MemoryBroker
 from streamfw_kafka import errors as kafka
 from streamfw_mysql import errors as mysql

@@ -6,7 +6,7 @@ import time
 from contextlib import closing
 from types import SimpleNamespace
 
-from streamfw.runtime.offload import dispatch
+from streamfw.engine.runtime.offload import dispatch
 
 from .conduct import fail_if_ill, holds
 from .ledger import BAD, Failure, Hopeless, Item, Ledger

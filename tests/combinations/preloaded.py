@@ -9,7 +9,7 @@ for name in (
     f"{__package__}.site",
     "prometheus_client",
     "starlette.applications",
-    "streamfw.http.reports",
+    "streamfw.observe.http.reports",
     "uvicorn.protocols.http.auto",
     "uvloop",
 ):

@@ -9,9 +9,9 @@ from contextlib import asynccontextmanager, closing, nullcontext
 from streamfw import Ack, Headers, Message
 from streamfw.broker import Broker, Connection, Health
 from streamfw.brokerkit import BrokerRefused, Rejected
-from streamfw.inbox.marks import Marks, MarkStore, owner_name
-from streamfw.outbox.tracked_messages import TRACKED, TrackedMessages, TrackedStore
-from streamfw.store.transactions import Transactions, UnitOfWork
+from streamfw.contracts.store.marks import Marks, MarkStore, owner_name
+from streamfw.contracts.store.tracked import TRACKED, TrackedMessages, TrackedStore
+from streamfw.contracts.store.transactions import Transactions, UnitOfWork
 
 TABLES = """
 pragma journal_mode = wal;

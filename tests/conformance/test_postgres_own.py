@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from streamfw.tables.routes import TableRoutes
+from streamfw.brokerkit.own_tables.routes import TableRoutes
 from streamfw_postgres import PostgresBroker, QueueTable
 from streamfw_postgres.connection import PostgresConnection
 

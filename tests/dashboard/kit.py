@@ -11,10 +11,10 @@ import httpx
 import uvicorn
 
 from streamfw import App, subscriber
-from streamfw.administration import Administration
+from streamfw.contracts.administration import Administration
 from streamfw.dashboard import Dashboard
-from streamfw.http.server import listening_at
 from streamfw.jobs import Finished, Jobs, Progress
+from streamfw.observe.http.server import listening_at
 from tests.helpers import eventually
 
 TOKEN = "open-sesame-0815"

@@ -7,8 +7,8 @@ from uuid import uuid4
 import pytest
 
 from streamfw import App, every, subscriber
-from streamfw.http.server import OneProcess, serving
 from streamfw.memory import MemoryBroker
+from streamfw.observe.http.server import OneProcess, serving
 from streamfw_postgres import Queue
 from tests.helpers import eventually
 

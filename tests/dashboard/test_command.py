@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import httpx
 import pytest
 
-from streamfw.http.server import listening_at
+from streamfw.observe.http.server import listening_at
 from tests.brokers.cli_kit import commands_on
 from tests.helpers import eventually_blocking
 

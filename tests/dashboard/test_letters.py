@@ -1,6 +1,6 @@
 """Dead letters: their groups, and that a change takes only what its confirmation showed."""
 
-from streamfw.administration import Administration
+from streamfw.contracts.administration import Administration
 from streamfw.dashboard import letters
 from streamfw.message import NO_HEADERS, dead_letter_headers
 from tests.helpers import eventually

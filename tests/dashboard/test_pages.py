@@ -18,14 +18,14 @@ from streamfw.dashboard.processes import Port, ProcessWatcher
 from streamfw.dashboard.rates import Rates
 from streamfw.dashboard.service import service_of
 from streamfw.errors import CommandError, ConfigError
-from streamfw.http.activity import Activity, SubscriberActivity
-from streamfw.http.reports import Report
-from streamfw.http.server import OneProcess, listening_at, serving
 from streamfw.memory import MemoryBroker
 from streamfw.observe.depths import Depth
 from streamfw.observe.diagnosis import STATES, Diagnosis
 from streamfw.observe.findings import WORDS
 from streamfw.observe.health import AppHealth
+from streamfw.observe.http.activity import Activity, SubscriberActivity
+from streamfw.observe.http.reports import Report
+from streamfw.observe.http.server import OneProcess, listening_at, serving
 from streamfw.outbox.outbox import Outbox
 
 from .kit import TOKEN, shop, text_of, visiting

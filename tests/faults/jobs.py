@@ -17,7 +17,7 @@ from dataclasses import dataclass, field, replace
 from itertools import count
 from pathlib import Path
 
-from streamfw.store.jobs import OPEN
+from streamfw.contracts.store.jobs import OPEN
 from streamfw_postgres import PostgresBroker, migrate
 from tests.combinations.ledger import Item, Ledger
 from tests.guarantees.forks import Process, fork_server

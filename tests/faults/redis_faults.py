@@ -5,8 +5,8 @@ import random
 from collections import Counter, defaultdict
 
 from streamfw import App, PublishError
-from streamfw.administration import Administration
 from streamfw.broker import Subscription
+from streamfw.contracts.administration import Administration
 from streamfw.errors import OutcomeUnknown
 from streamfw_redis import RedisBroker
 from tests.faults.lines import lines_of

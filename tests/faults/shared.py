@@ -14,8 +14,8 @@ from dataclasses import asdict
 
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.errors import BrokerError
-from streamfw.shared import snapshots
-from streamfw.shared.inspection import inspecting
+from streamfw.features.shared import snapshots
+from streamfw.features.shared.inspection import inspecting
 from streamfw.testing.conformance._kit import outgoing
 from streamfw_postgres import PostgresBroker
 from tests.helpers import eventually, worked_off

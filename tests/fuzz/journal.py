@@ -6,16 +6,16 @@ from contextlib import suppress
 import msgspec
 
 from streamfw.errors import BrokerRefused
-from streamfw.shared import snapshots
-from streamfw.shared.contracts import Tail
-from streamfw.shared.replica import Replica
-from streamfw.shared.requests import opened, sealed
+from streamfw.features.shared import snapshots
+from streamfw.features.shared.contracts import Tail
+from streamfw.features.shared.replica import Replica
+from streamfw.features.shared.requests import opened, sealed
 
 DOCUMENT = msgspec.msgpack
 
 
 def seeds():
-    from tests.unit.shared.test_machine import Trial
+    from tests.unit.features.shared.test_machine import Trial
 
     for seed in range(40):
         trial = Trial(seed)

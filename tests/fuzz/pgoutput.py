@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import msgspec
 
-from streamfw.bodies.row_types import RowType
 from streamfw.change import Change
+from streamfw.codec.row_types import RowType
 from streamfw_postgres.wal.pgoutput import ChangedRow, Decoder, Relation
 from streamfw_postgres.wal.rows import RowDecoder, as_json, key_of
 from streamfw_postgres.wal.stream import ReplicationStream

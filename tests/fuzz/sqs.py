@@ -6,12 +6,12 @@ import time
 import msgspec
 
 from streamfw.errors import BrokerUnavailable
-from streamfw.sqs import attributes, contents
-from streamfw.sqs.contracts import Catalog, Definition, StoredQueue
-from streamfw.sqs.endpoint import Endpoint
-from streamfw.sqs.errors import SqsError
-from streamfw.sqs.queues import Options, Queues
-from streamfw.sqs.redrive import Movers
+from streamfw.features.sqs import attributes, contents
+from streamfw.features.sqs.contracts import Catalog, Definition, StoredQueue
+from streamfw.features.sqs.endpoint import Endpoint
+from streamfw.features.sqs.errors import SqsError
+from streamfw.features.sqs.queues import Options, Queues
+from streamfw.features.sqs.redrive import Movers
 from streamfw_postgres.log.table import Appended
 from streamfw_postgres.publish.encoding import prepared
 

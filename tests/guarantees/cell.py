@@ -13,7 +13,7 @@ import asyncpg
 import msgspec
 import pytest
 
-from streamfw.administration import Retrying
+from streamfw.contracts.administration import Retrying
 from streamfw.errors import PublishError
 from streamfw.observe.promises import PROMISES, Facts, exceptions
 from tests.combinations.ledger import MAIN, Item, Ledger

@@ -8,7 +8,7 @@ import streamfw_mysql
 import streamfw_postgres
 import streamfw_sqlite
 from streamfw import Shared
-from streamfw.tables.options import QueueTable
+from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw_kafka import KafkaBroker, Topic
 from streamfw_postgres import Log, PostgresOffsets, Wal
 from streamfw_rabbit import Exchange, RabbitBroker, RabbitQueue, Stream

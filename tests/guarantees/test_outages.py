@@ -5,8 +5,8 @@ import re
 
 from streamfw import App, Limit, subscriber
 from streamfw.brokerkit.leases.term import term_of
+from streamfw.features.limits import reservations
 from streamfw.inbox import Inbox
-from streamfw.runtime import reservations
 from tests.brokers.store_kit import Bare
 from tests.helpers import eventually
 

@@ -8,8 +8,8 @@ from sqlalchemy import create_engine, text
 from sqlalchemy.orm import Session, sessionmaker
 
 from streamfw import App, subscriber
+from streamfw.brokerkit.store.conflicts import is_conflict
 from streamfw.orm.sqlalchemy import Sessions
-from streamfw.store.conflicts import is_conflict
 from streamfw_mysql import callers
 from streamfw_mysql.session import checks_snapshots
 from tests.helpers import eventually

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from streamfw.declaration import SubscriberOptions
+from streamfw.vocabulary.declaration import SubscriberOptions
 
 from .blocks import ROOT
 

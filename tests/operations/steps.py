@@ -7,7 +7,7 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
-from streamfw.administration import Pausing
+from streamfw.contracts.administration import Pausing
 from streamfw.discarding import discard, purge
 from streamfw.errors import BrokerRefused, Rejected, Unsupported
 from tests.helpers import PATIENCE, eventually

@@ -6,8 +6,8 @@ import pytest
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from streamfw import App, Publisher, QueueTable, SharedCommit, subscriber
+from streamfw.brokerkit.own_tables.placeholders import filled, placeholders
 from streamfw.errors import BuildError, Rejected
-from streamfw.tables.placeholders import filled, placeholders
 
 from .kit import Job, handler_of, jobs
 

@@ -10,8 +10,8 @@ import pytest
 
 from streamfw import Attempt, Batch, DeadLetter, Message, QueueTable, Retry, SharedCommit, subscriber
 from streamfw.broker import Subscription
+from streamfw.brokerkit.own_tables.source import RowSource
 from streamfw.inbox import Inbox
-from streamfw.tables.source import RowSource
 from tests.helpers import eventually
 
 from .kit import QUICKLY, Job, NewJob, bare, fetch, handler_of, jobs, without

@@ -10,11 +10,11 @@ from typing import Any, cast
 import asyncpg
 
 from streamfw.broker import Delivery, Settlement, Subscription
-from streamfw.brokerkit.solo import Solo
+from streamfw.contracts.solo import Solo
+from streamfw.contracts.subscription import NoPump
 from streamfw.errors import PublishError, SettleError
 from streamfw.message import NO_HEADERS, Headers, Outgoing, new_message_id
 from streamfw.outcome import ACK, Outcome
-from streamfw.subscription import NoPump
 from streamfw_postgres import PostgresBroker
 from streamfw_postgres.connection import PostgresConnection
 from streamfw_postgres.consume.deliveries import PostgresDelivery

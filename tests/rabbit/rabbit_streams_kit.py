@@ -9,7 +9,7 @@ from typing import Any
 
 from streamfw import App
 from streamfw.broker import Delivery, Subscription
-from streamfw.store.offsets import OffsetStore, Place
+from streamfw.contracts.store.offsets import OffsetStore, Place
 from streamfw.testing.conformance import Member
 from streamfw_rabbit import MemoryOffsets, RabbitBroker, Stream
 from streamfw_rabbit.connection import RabbitConnection

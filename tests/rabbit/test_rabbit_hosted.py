@@ -13,8 +13,8 @@ from unittest.mock import Mock
 import pytest
 
 from streamfw import App, DeadLetter, Retry, subscriber
+from streamfw.contracts.store.offsets import Place
 from streamfw.errors import BrokerRefused, BrokerUnavailable, Rejected
-from streamfw.store.offsets import Place
 from streamfw_rabbit import RabbitBroker, RabbitQueue, ServerOffsets
 from streamfw_rabbit.errors import AccessRefused, Closed
 from streamfw_rabbit.publish import routing

@@ -15,7 +15,7 @@ from streamfw import App, DeadLetter, Publisher, Retry, SyncPublisher, subscribe
 from streamfw.broker import Subscription
 from streamfw.config.brokers import make_broker
 from streamfw.errors import Blocked, BrokerRefused, OutcomeUnknown, Rejected, TooLarge, Unavailable
-from streamfw.failures.publishes import never_succeeds
+from streamfw.errors.publishes import never_succeeds
 from streamfw.observe.promises import Facts
 from streamfw.outcome import ACK, RELEASE
 from streamfw.testing.conformance._kit import numbered, outgoing

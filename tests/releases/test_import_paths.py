@@ -5,10 +5,11 @@ Of later releases, only the public names keep their paths. `test_programs` check
 
 import ast
 import importlib
+import re
 
 import pytest
 
-from streamfw.deprecated.imports import _MODULES
+from streamfw.deprecated.imports import _IN_MANUALS, _MODULES, _MOVED, homes_of
 
 from .conftest import ROOT, only
 
@@ -43,7 +44,7 @@ def imports(module, name):
 @only("495befe")
 def test_moved_names_keep_their_paths(release):
     old, new = modules(release.packages), modules(ROOT)
-    assert _MODULES.keys() & new.keys() == set(), "an alias hides a module"
+    assert [module for module in new if homes_of(module)] == [], "an alias hides a module"
     names = [(module, name) for module, (_, exported) in old.items() if "._" not in module for name in exported]
     assert len(names) > 1000
     moved = {
@@ -57,6 +58,24 @@ def test_moved_names_keep_their_paths(release):
 
 
 def test_each_alias_leads_to_a_module():
-    for homes in _MODULES.values():
+    for homes in (_MODULES | _MOVED).values():
         for home in homes.split():
             assert importlib.import_module(home).__file__
+
+
+@only("2c68d70f")
+@pytest.mark.filterwarnings("error")
+def test_the_contracts_that_the_manual_named_import_without_a_warning(release):
+    page = (release.packages.parent / "docs/writing-a-broker.md").read_text()
+    table = page.partition("| contract | in `streamfw.` | gives |")[2].partition("\n\n")[0]
+    named = [
+        (f"streamfw.{module}", name)
+        for names, module in re.findall(r"^\| (`.*?`) \| `(\S+)` \|", table, re.MULTILINE)
+        for name in re.findall(r"\w+", names)
+    ]
+    assert len(named) > 15
+    assert [(module, name) for module, name in named if not imports(module, name)] == []
+    for module in _IN_MANUALS:
+        exported = {}
+        exec(f"from {module} import *", exported)
+        assert len(exported) > 1

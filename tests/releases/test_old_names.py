@@ -14,7 +14,7 @@ from tests.helpers import eventually
 def test_a_warning_points_at_the_import():
     with pytest.deprecated_call(match=r"streamfw\.errors\.BrokerError") as first:
         error = streamfw.BrokerError
-    with pytest.deprecated_call(match=r"brokerkit\.cancellation\.ended") as second:
+    with pytest.deprecated_call(match=r"util\.cancellation\.ended") as second:
         from streamfw.ending import ended
     assert (error, ended) == (streamfw.errors.BrokerError, streamfw.brokerkit.ended)
     assert first[-1].filename == second[-1].filename == __file__

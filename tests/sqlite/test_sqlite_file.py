@@ -150,7 +150,7 @@ async def test_nothing_is_accepted_into_a_removed_file(file, ending):
 
 
 async def test_a_group_that_is_forgotten_while_it_runs_is_registered_again(file, monkeypatch, caplog):
-    monkeypatch.setattr("streamfw.sql.connection._NOTE_READERS", 0.01)
+    monkeypatch.setattr("streamfw.brokerkit.sql.connection._NOTE_READERS", 0.01)
     async with file.broker().connect() as connection:
         source = await connection.open(Subscription("orders", group="a"))
         await connection.open(Subscription("orders", group="b"))

@@ -9,9 +9,9 @@ import pytest
 
 from streamfw import App
 from streamfw.broker import Settlement, Subscription
+from streamfw.brokerkit.sql.own_rows import OwnRows
 from streamfw.errors import Rejected
 from streamfw.outcome import ACK
-from streamfw.sql.own_rows import OwnRows
 from streamfw_sqlite import QueueTable, Transaction
 from streamfw_sqlite.session import _Session
 from tests.helpers import eventually, pumps_of

@@ -15,12 +15,12 @@ from sqlalchemy.orm import Session, sessionmaker
 
 from streamfw import App, Backoff, Message, SharedCommit
 from streamfw.broker import Subscription
+from streamfw.contracts.store.transactions import Terms
 from streamfw.errors import BrokerRefused, StreamError, Unsupported
 from streamfw.integrations.sync import SyncApp
 from streamfw.orm.django import Database
 from streamfw.orm.sqlalchemy import Sessions
 from streamfw.outcome import ACK, DeadLetter
-from streamfw.store.transactions import Terms
 from streamfw_sqlite import Transaction
 from tests.helpers import eventually
 from tests.services.django import alias_of

@@ -4,9 +4,9 @@ from contextlib import asynccontextmanager
 
 import httpx
 
-from streamfw.sqs.endpoint import Endpoint
-from streamfw.sqs.queues import Options, Queues
-from streamfw.sqs.redrive import Movers
+from streamfw.features.sqs.endpoint import Endpoint
+from streamfw.features.sqs.queues import Options, Queues
+from streamfw.features.sqs.redrive import Movers
 from streamfw_postgres import PostgresBroker
 
 

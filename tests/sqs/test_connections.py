@@ -8,7 +8,7 @@ import uvicorn
 from starlette.responses import Response
 from uvicorn.server import ServerState
 
-from streamfw.sqs.server import _Protocol
+from streamfw.features.sqs.server import _Protocol
 
 HALF = b"POST / HTTP/1.1\r\nHost: x\r\n"
 

@@ -3,10 +3,10 @@
 import pytest
 
 from streamfw.errors import BrokerError
+from streamfw.features.shared.contracts import Removed
+from streamfw.features.shared.reader import Reader
+from streamfw.features.sqs.contracts import Definition
 from streamfw.message import Outgoing
-from streamfw.shared.contracts import Removed
-from streamfw.shared.reader import Reader
-from streamfw.sqs.contracts import Definition
 from streamfw_postgres import Log, PostgresBroker
 
 

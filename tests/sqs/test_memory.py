@@ -5,9 +5,9 @@ import json
 
 import pytest
 
-from streamfw.sqs import budget, endpoint, managing, sending, shapes
-from streamfw.sqs.queues import Call, Options, Queues
-from streamfw.sqs.redrive import Movers
+from streamfw.features.sqs import budget, endpoint, managing, sending, shapes
+from streamfw.features.sqs.queues import Call, Options, Queues
+from streamfw.features.sqs.redrive import Movers
 from streamfw_postgres import PostgresBroker
 from tests.helpers import eventually
 

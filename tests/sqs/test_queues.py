@@ -5,7 +5,7 @@ import json
 import pytest
 
 from streamfw import App
-from streamfw.sqs.endpoint import OPERATIONS
+from streamfw.features.sqs.endpoint import OPERATIONS
 
 from .kit import Server, bodies, refused
 

@@ -11,7 +11,7 @@ import botocore.auth
 import httpx
 import pytest
 
-from streamfw.sqs.endpoint import LARGEST
+from streamfw.features.sqs.endpoint import LARGEST
 from tests.helpers import eventually_blocking
 
 from .kit import SECRET, Server, bodies, client, environment, refused

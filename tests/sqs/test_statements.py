@@ -2,8 +2,8 @@
 
 import asyncio
 
-from streamfw.sqs import managing, receiving, sending, shapes
-from streamfw.sqs.queues import Call, Options, Queues
+from streamfw.features.sqs import managing, receiving, sending, shapes
+from streamfw.features.sqs.queues import Call, Options, Queues
 from streamfw_postgres import PostgresBroker
 
 

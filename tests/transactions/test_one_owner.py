@@ -14,9 +14,9 @@ from sqlalchemy import create_engine, event
 from sqlalchemy.orm import Session
 
 from streamfw import App, Drop, SharedCommit
+from streamfw.contracts.store.own_commits import without_commits
 from streamfw.inbox import Inbox
 from streamfw.integrations.sync import SyncApp
-from streamfw.store.own_commits import without_commits
 from tests.helpers import eventually
 from tests.services.django import alias_of
 from tests.services.proxy import Proxy

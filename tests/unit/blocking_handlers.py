@@ -15,7 +15,7 @@ from typing import Annotated, Any
 import msgspec
 
 from streamfw import Attempt, Backoff, DeadLetter, Drop, Header, Message, PartialFailure, Retry, subscriber
-from streamfw.runtime.offload import dispatch as blocking
+from streamfw.engine.runtime.offload import dispatch as blocking
 
 
 class Order(msgspec.Struct):

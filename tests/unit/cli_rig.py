@@ -22,7 +22,7 @@ DEADLINE = 60.0  # seconds for anything that takes one or two; such tests set a 
 SERVICE = """
 import asyncio, os, time
 from pathlib import Path
-import streamfw.supervisor.lifeline
+import streamfw.cli.supervisor.lifeline
 from streamfw import App, subscriber
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.memory import MemoryBroker
@@ -50,7 +50,7 @@ async def lifespan(app):
     note("ended")
 
 app = App(work, lifespan=lifespan, drain_timeout=float(os.environ.get("DRAIN", "30")))
-streamfw.supervisor.lifeline.GRACE = 1.0
+streamfw.cli.supervisor.lifeline.GRACE = 1.0
 
 async def only_first(app):
     note("ran")

@@ -16,18 +16,18 @@ from typing import Any
 import msgspec
 
 from streamfw.broker import Capabilities, Connection, Delivery, Health, Settlement, Source, Subscription, UnitOfWork
-from streamfw.build.signature import compile_call
-from streamfw.build.wrappers import dead_letter_of
 from streamfw.codec import JsonCodec
-from streamfw.declaration import Batch
+from streamfw.engine.assembly.signature import compile_call
+from streamfw.engine.assembly.wrappers import dead_letter_of
+from streamfw.engine.runtime.context import one_turn
+from streamfw.engine.runtime.plan import Plan
+from streamfw.engine.runtime.pump import Pump
+from streamfw.engine.runtime.transaction import transactional
 from streamfw.errors import BrokerUnavailable, LeaseLost, PublishError, SettleError
 from streamfw.message import Headers, Outgoing
-from streamfw.middleware import Middleware, compose
 from streamfw.outcome import ACK, RELEASE, SETTLED, Ack, Backoff, DeadLetter, Drop, Outcome, Policy, Retry
-from streamfw.runtime.context import one_turn
-from streamfw.runtime.plan import Plan
-from streamfw.runtime.pump import Pump
-from streamfw.runtime.transaction import transactional
+from streamfw.vocabulary.declaration import Batch
+from streamfw.vocabulary.middleware import Middleware, compose
 from tests.helpers import eventually
 
 __all__ = [

@@ -1,4 +1,4 @@
-"""The layers of the packages: allowed imports, and no circles between folders."""
+"""The layers of the packages: allowed imports, and no circles between files or folders."""
 
 from __future__ import annotations
 
@@ -18,18 +18,16 @@ pytestmark = pytest.mark.usefixtures("parses_source")
 ROOT = Path(streamfw.__file__).parent.parent
 PACKAGES = ("streamfw", *(f"streamfw_{name}" for name in ("kafka", "mysql", "postgres", "rabbit", "redis", "sqlite")))
 
-# Who must not import what; each name stands for everything below it. Type-only imports count.
+ENGINE = ("streamfw.engine", "streamfw.app")
+PRODUCTS = ("streamfw.features.shared", "streamfw.features.sqs", "streamfw.memory", "streamfw.debezium")
+
+# Who must not import what, beyond the layers; each name stands for everything below it. Type-only imports count.
 FORBIDDEN = {
-    "streamfw.brokerkit": ("streamfw.runtime", "streamfw.build", "streamfw.publishing", "streamfw.config"),
-    "streamfw.runtime": ("streamfw.build", "streamfw.publishing", "streamfw.app"),
-    "streamfw.observe": ("streamfw.runtime", "streamfw.build", "streamfw.publishing", "streamfw.app"),
-    "streamfw_rabbit.amqp": ("streamfw.runtime", "streamfw_rabbit.consume", "streamfw_rabbit.publish"),
-    "streamfw_sqlite": ("streamfw.runtime", "streamfw.build", "streamfw.publishing"),
-    "streamfw_kafka": ("streamfw.runtime", "streamfw.build", "streamfw.publishing"),
-    "streamfw_postgres": ("streamfw.runtime", "streamfw.build", "streamfw.publishing"),
-    "streamfw_rabbit": ("streamfw.runtime", "streamfw.build", "streamfw.publishing"),
-    "streamfw_mysql": ("streamfw.runtime", "streamfw.build", "streamfw.publishing"),
-    "streamfw_redis": ("streamfw.runtime", "streamfw.build", "streamfw.publishing"),
+    **dict.fromkeys(ENGINE, PRODUCTS),
+    **dict.fromkeys(PACKAGES[1:], ("streamfw.engine",)),
+    "streamfw.engine.runtime": ("streamfw.engine.assembly", "streamfw.engine.publishing"),
+    "streamfw.engine.publishing": ("streamfw.engine.assembly",),
+    "streamfw_rabbit.amqp": ("streamfw_rabbit.consume", "streamfw_rabbit.publish"),
 }
 
 
@@ -45,25 +43,15 @@ def files() -> Mapping[str, Path]:
 
 
 @cache
-def imported(module, type_only=True):
-    return tuple(_imported(module, type_only))
+def imported(module):
+    return tuple(_imported(module))
 
 
-def _imported(module: str, type_only: bool) -> Iterator[str]:
-    """The modules that a module imports; without `type_only`, only those that it needs to run."""
+def _imported(module: str) -> Iterator[str]:
+    """The modules that a module imports, also for types only, and also inside functions."""
     path = files()[module]
-    tree = ast.parse(path.read_text())
     package = module if path.name == "__init__.py" else module.rpartition(".")[0]
-    skipped: set[ast.AST] = set()
-    if not type_only:
-        for node in ast.walk(tree):
-            if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
-                skipped.update(node.body)
-            elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):  # imported when it is called
-                skipped.update(inner for inner in ast.walk(node) if isinstance(inner, ast.Import | ast.ImportFrom))
-    for node in ast.walk(tree):
-        if node in skipped:
-            continue
+    for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names if alias.name in files())
         elif isinstance(node, ast.ImportFrom):
@@ -89,32 +77,30 @@ def circles(graph: Mapping[str, set[str]]) -> list[tuple[str, ...]]:
     return sorted({tuple(sorted(b for b in reached[a] if a in reached.get(b, ()))) for a in graph} - {()})
 
 
-def folder_of(module: str) -> str:
-    """The folder of a module that is in one; modules beside the folders stand for themselves."""
-    if module.startswith("streamfw.deprecated."):  # each serves another layer
-        return module
-    return ".".join(module.split(".")[: 3 if module.startswith("streamfw.brokerkit.leases") else 2])
+def entry_of(module, folder):
+    """The file or subfolder of `folder` that has `module`."""
+    return ".".join(module.split(".")[: folder.count(".") + 2])
 
 
 @pytest.mark.parametrize("package", PACKAGES)
-def test_no_circle_passes_through_a_folder(package: str) -> None:
-    graph: defaultdict[str, set[str]] = defaultdict(set)
-    for module in files():
-        if module.startswith(f"{package}."):
-            inside = {folder_of(other) for other in imported(module) if other.startswith(f"{package}.")}
-            graph[folder_of(module)] |= inside - {folder_of(module)}
-    folders = {folder_of(module) for module in files() if module.count(".") > 1}
-    assert [circle for circle in circles(graph) if folders.intersection(circle)] == []
-
-
-@pytest.mark.parametrize("package", PACKAGES)
-def test_no_circle_is_needed_to_run(package: str) -> None:
-    graph = {
-        module: {other for other in imported(module, type_only=False) if other != module}
-        for module in files()
-        if module.startswith(f"{package}.")
-    }
+def test_no_files_import_each_other(package):
+    graph = {module: set(imported(module)) - {module} for module in files() if module.partition(".")[0] == package}
     assert circles(graph) == []
+
+
+@pytest.mark.parametrize("package", PACKAGES)
+def test_no_entries_of_a_folder_import_each_other(package):
+    found = []
+    for folder, path in files().items():
+        if path.name != "__init__.py" or folder.partition(".")[0] != package:
+            continue
+        graph = defaultdict(set)
+        for module in files():
+            if module.startswith(f"{folder}."):
+                inside = {entry_of(other, folder) for other in imported(module) if other.startswith(f"{folder}.")}
+                graph[entry_of(module, folder)] |= inside - {entry_of(module, folder)}
+        found += circles(graph)
+    assert found == []
 
 
 @pytest.mark.parametrize(("who", "what"), FORBIDDEN.items())
@@ -124,7 +110,7 @@ def test_the_layers(who: str, what: tuple[str, ...]) -> None:
         for module in files()
         if module == who or module.startswith(f"{who}.")
         for other in imported(module)
-        if any(other == layer or other.startswith((f"{layer}.", f"{layer}_")) for layer in what)
+        if any(other == layer or other.startswith(f"{layer}.") for layer in what)
     ]
     assert wrong == []
 
@@ -137,26 +123,39 @@ def test_an_underscore_means_one_thing() -> None:
     } == set()
 
 
-def test_the_core_has_the_layers_of_the_page() -> None:
+def layers():
+    """The row of each entry of the core in the table of `architecture.md`, and whether that row prints it in bold."""
     page = (ROOT / "docs/architecture.md").read_text()
-    rows = [line.split("|")[1] for line in page.partition("| folders | job |")[2].splitlines() if line.startswith("| ")]
-    depth = {name: number for number, row in enumerate(rows) for name in re.findall(r"`(\w+)/`", row)}
-    depth |= {path.stem: depth["store"] for path in (ROOT / "streamfw").glob("*.py")}
-    core = {module: module.split(".")[1] for module in files() if re.match(r"streamfw\.(?!deprecated)", module)}
-    wrong = {
-        (upper, lower)
-        for module, upper in core.items()
-        for lower in {core[other] for other in imported(module) if other in core} - {upper}
-        if not (depth[upper] < depth[lower] or depth[upper] == depth[lower] == depth["store"])
+    rows = [line.split("|")[1] for line in page.partition("| entries | job |")[2].splitlines() if line.startswith("| ")]
+    return {
+        name: (number, bool(bold))
+        for number, row in enumerate(rows)
+        for bold, name in re.findall(r"(\*\*)?`(\w+)/?`", row)
     }
-    assert wrong == set()
+
+
+def test_each_import_leads_to_a_lower_row_of_the_page():
+    row = {name: number for name, (number, _) in layers().items()}
+    core = {module: module.split(".")[1] for module in files() if module.startswith("streamfw.")}
+    assert row.keys() == set(core.values())
+    upwards = [
+        f"{module} imports {other}"
+        for module, entry in core.items()
+        for other in imported(module)
+        if other in core and core[other] != entry and row[core[other]] <= row[entry]
+    ]
+    assert upwards == []
+
+
+def test_the_top_has_the_public_modules_and_at_most_eight_others():
+    pages = [page for page in (ROOT / "docs").rglob("*.md") if page.name not in ("architecture.md", "upgrading.md")]
+    named = set(re.findall(r"\bstreamfw\.(\w+)", "".join(page.read_text() for page in pages)))
+    others = {name for name, (_, is_bold) in layers().items() if is_bold}
+    assert len(others) <= 8
+    assert layers().keys() - others - named == set()
 
 
 @pytest.mark.parametrize("package", PACKAGES)
 def test_a_package_imports_no_other_broker(package: str) -> None:
     own = [module for module in files() if module.partition(".")[0] == package]
     assert {other.partition(".")[0] for module in own for other in imported(module)} == {"streamfw", package}
-
-
-def test_the_top_is_small() -> None:
-    assert len(list((ROOT / "streamfw").glob("*.py"))) <= 20

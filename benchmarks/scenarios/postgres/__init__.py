@@ -16,7 +16,7 @@ from benchmarks.harness.loops import run
 from benchmarks.harness.tables import figure, ratio, wrapped
 from benchmarks.peers import postgres_queues as peers
 from benchmarks.peers import ruststream
-from streamfw.tables.options import Form
+from streamfw.brokerkit.own_tables.options import Form
 
 from .jobs import Publishes, Rows
 from .own_table import OwnTable, Replying

@@ -13,7 +13,7 @@ from benchmarks.common.source_loop import CLAIM
 from benchmarks.common.tally import Tally
 from benchmarks.peers.ruststream import CREATE, TABLE
 from streamfw import App, Publisher, subscriber
-from streamfw.tables.options import Form, QueueTable
+from streamfw.brokerkit.own_tables.options import Form, QueueTable
 from streamfw_postgres import PostgresBroker
 from streamfw_postgres.own.catalog import read_shape
 from streamfw_postgres.own.claims import ClaimSql

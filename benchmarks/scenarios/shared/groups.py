@@ -16,8 +16,8 @@ from benchmarks.harness import Sample, Window
 from benchmarks.harness.loops import run
 from streamfw import App, Outgoing, Shared, subscriber
 from streamfw.broker import Connection
+from streamfw.features.shared.reader import Reader
 from streamfw.message import new_message_id
-from streamfw.shared.reader import Reader
 from streamfw_postgres import Log, PostgresBroker
 from streamfw_postgres.connection import PostgresConnection
 

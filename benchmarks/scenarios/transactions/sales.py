@@ -15,8 +15,8 @@ from benchmarks.common.queue import BODY, GROUP, NAME, Job, Queue
 from benchmarks.harness import Case, Sample
 from benchmarks.peers.postgres_queues import pgqueuer_table
 from streamfw import App, SharedCommit, subscriber
-from streamfw.declaration import SubscriberOptions
 from streamfw.inbox import Inbox
+from streamfw.vocabulary.declaration import SubscriberOptions
 from streamfw_postgres import Transaction
 
 from .site import Site

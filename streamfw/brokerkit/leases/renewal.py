@@ -17,9 +17,9 @@ from collections.abc import Callable, Sequence
 from typing import Final, Generic
 
 from streamfw.broker import Delivery, PumpControl
-from streamfw.brokerkit.cancellation import ended
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerClosed, BrokerError
+from streamfw.util.cancellation import ended
 
 from .rows import Claim, HeldLeases, OpenRows, Row
 from .term import RENEW_AFTER, VALID_FOR, retry_pause

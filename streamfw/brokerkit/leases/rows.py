@@ -11,7 +11,7 @@ from logging import Logger
 from typing import Generic, Protocol, TypeAlias, TypeVar
 
 from streamfw.brokerkit.urls import number
-from streamfw.delivery import Delivery
+from streamfw.message.delivery import Delivery
 
 Row = TypeVar("Row", bound="LeasedDelivery")
 _Row = TypeVar("_Row", bound="LeasedDelivery", contravariant=True)

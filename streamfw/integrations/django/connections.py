@@ -12,9 +12,9 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 from django.db.transaction import TransactionManagementError
 
-from streamfw.private.django import CONNECTIONS
-from streamfw.runtime.offload.around import wrap_calls
-from streamfw.runtime.slot import SLOT
+from streamfw.brokerkit.private.django import CONNECTIONS
+from streamfw.contracts.slot import SLOT
+from streamfw.engine.runtime.offload.around import wrap_calls
 
 __all__ = ["look_after_connections"]
 

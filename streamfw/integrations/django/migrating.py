@@ -12,10 +12,10 @@ from django.core.management.base import CommandError
 from django.db import connections, router
 
 from streamfw.broker import Broker
+from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.config.brokers import is_django
+from streamfw.contracts.store.sql import SqlStore
 from streamfw.errors import BrokerError, ConfigError
-from streamfw.private.django import under_django_tests
-from streamfw.store.sql import SqlStore
 from streamfw.util.waiting import run_here, with_loop
 
 from .configured import Configured, configured_brokers

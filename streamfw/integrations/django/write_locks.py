@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from streamfw.brokerkit.private.django import WRITE_LOCKS, under_django_tests
 from streamfw.config.brokers import is_django
-from streamfw.private.django import WRITE_LOCKS, under_django_tests
-from streamfw.runtime.offload import dispatch
-from streamfw.runtime.slot import SLOT
+from streamfw.contracts.slot import SLOT
+from streamfw.engine.runtime.offload import dispatch
 
 from .configured import configured_brokers
 from .urls import USED, alias_of

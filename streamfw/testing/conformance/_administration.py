@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from streamfw.administration import Administration
 from streamfw.broker import Broker, Connection, QueueStatus, Subscription
-from streamfw.declaration import subscriber
+from streamfw.contracts.administration import Administration
 from streamfw.errors import Unroutable, Unsupported
+from streamfw.vocabulary.declaration import subscriber
 
 from ._app_kit import AppKit
 from ._kit import ConformanceKit, ids, numbered

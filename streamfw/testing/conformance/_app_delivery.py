@@ -10,9 +10,9 @@ import pytest
 
 from streamfw.app import App
 from streamfw.broker import Broker, Capabilities, Order
-from streamfw.declaration import Batch, subscriber
 from streamfw.errors import BuildError, NotRunning, PartialFailure, Rejected
 from streamfw.message import Message
+from streamfw.vocabulary.declaration import Batch, subscriber
 
 from ._app_kit import AT_ONCE, AppKit
 

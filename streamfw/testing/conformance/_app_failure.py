@@ -8,8 +8,9 @@ from collections.abc import Callable
 from typing import Any
 
 from streamfw.broker import Broker, Capabilities, Order
-from streamfw.declaration import subscriber
+from streamfw.brokerkit.own_tables.letters import ROW, ROW_OF
 from streamfw.errors import TooLarge
+from streamfw.features.shared.contracts import ONLY_FOR
 from streamfw.message import (
     ERROR,
     ERROR_PLACE,
@@ -25,8 +26,7 @@ from streamfw.message import (
     Message,
 )
 from streamfw.outcome import Backoff, DeadLetter, Drop, Retry
-from streamfw.shared.contracts import ONLY_FOR
-from streamfw.tables.letters import ROW, ROW_OF
+from streamfw.vocabulary.declaration import subscriber
 
 from ._app_kit import AT_ONCE, AppKit
 from ._kit import errors_of, outgoing

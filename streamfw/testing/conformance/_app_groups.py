@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Any
 
 from streamfw.broker import Broker
-from streamfw.declaration import subscriber
 from streamfw.message import Message
+from streamfw.vocabulary.declaration import subscriber
 
 from ._app_kit import AppKit
 

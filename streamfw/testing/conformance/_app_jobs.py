@@ -8,17 +8,17 @@ from typing import Any
 
 import pytest
 
-from streamfw.administration import Administration
 from streamfw.app import App
 from streamfw.broker import Broker
-from streamfw.declaration import subscriber
+from streamfw.contracts.administration import Administration
+from streamfw.contracts.store.jobs import JobStore, Record
+from streamfw.contracts.store.transactions import Transactions
+from streamfw.contracts.unique import UniqueMessages
 from streamfw.errors import Unsupported
 from streamfw.jobs import Finished, Job, JobFailed, Jobs, Progress
 from streamfw.memory.broker import MemoryBroker
 from streamfw.outcome import ACK, Drop, Retry
-from streamfw.store.jobs import JobStore, Record
-from streamfw.store.transactions import Transactions
-from streamfw.unique import UniqueMessages
+from streamfw.vocabulary.declaration import subscriber
 
 from ._app_kit import AT_ONCE, AppKit
 from ._kit import ConformanceKit

@@ -8,9 +8,9 @@ from contextlib import AsyncExitStack
 
 from streamfw.app import App
 from streamfw.broker import Broker, Capabilities, Subscription
-from streamfw.declaration import subscriber
-from streamfw.limit import Limit
+from streamfw.contracts.limits import Limit
 from streamfw.message import Message
+from streamfw.vocabulary.declaration import subscriber
 
 from ._app_kit import AppKit
 

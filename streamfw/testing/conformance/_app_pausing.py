@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from streamfw.broker import Broker
-from streamfw.declaration import subscriber
+from streamfw.vocabulary.declaration import subscriber
 
 from ._app_kit import AppKit
 

@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
-from streamfw.administration import Administration
 from streamfw.broker import Broker, Capabilities
-from streamfw.declaration import subscriber
+from streamfw.contracts.administration import Administration
 from streamfw.errors import ReplyTimeout, Unroutable, Unsupported
 from streamfw.message import CORRELATION_ID, ERROR, ERROR_TYPE, Message
+from streamfw.vocabulary.declaration import subscriber
 
 from ._app_kit import AppKit
 from ._kit import outgoing

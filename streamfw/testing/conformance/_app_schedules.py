@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from streamfw.broker import Broker
-from streamfw.scheduling import every
-from streamfw.scheduling.store import ScheduleStore
+from streamfw.contracts.store.schedules import ScheduleStore
+from streamfw.features.scheduling import every
 
 from ._app_kit import AppKit
 

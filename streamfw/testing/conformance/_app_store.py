@@ -8,13 +8,13 @@ import pytest
 
 from streamfw.app import App
 from streamfw.broker import Broker, Subscription
-from streamfw.declaration import Batch, subscriber
+from streamfw.contracts.store.marks import MarkStore
+from streamfw.contracts.store.transactions import Transactions
 from streamfw.errors import PartialFailure
 from streamfw.inbox.inbox import Inbox, InboxMode
-from streamfw.inbox.marks import MarkStore
 from streamfw.memory.broker import MemoryBroker
 from streamfw.outbox.store import OutboxSources
-from streamfw.store.transactions import Transactions
+from streamfw.vocabulary.declaration import Batch, subscriber
 
 from ._app_kit import AT_ONCE, AppKit
 

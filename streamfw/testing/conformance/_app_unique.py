@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from streamfw.broker import Broker
-from streamfw.declaration import subscriber
+from streamfw.contracts.unique import UniqueMessages
 from streamfw.errors import Duplicate, Rejected, Unsupported
-from streamfw.unique import UniqueMessages
+from streamfw.vocabulary.declaration import subscriber
 
 from ._app_kit import AppKit
 

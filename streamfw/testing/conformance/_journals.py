@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from streamfw.broker import Broker, Connection
-from streamfw.shared.contracts import JournalStore, Removed
+from streamfw.features.shared.contracts import JournalStore, Removed
 
 from ._stores import StoreKit, lacks
 

@@ -8,8 +8,8 @@ import time
 
 import pytest
 
-from streamfw.administration import Administration
 from streamfw.broker import Broker, Capabilities, Delivery, Settlement, Subscription
+from streamfw.contracts.administration import Administration
 from streamfw.errors import BrokerClosed, BrokerError, SettleError, Unsupported
 from streamfw.outcome import ACK
 

@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from streamfw.store.offsets import Bookmark, OffsetStore, Place
+from streamfw.contracts.store.offsets import Bookmark, OffsetStore, Place
 
 
 @asynccontextmanager

@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
-from streamfw.administration import Administration
 from streamfw.broker import Broker, Capabilities, Settlement
-from streamfw.build.wrappers import dead_letter_of
+from streamfw.brokerkit.own_tables.letters import ROW, ROW_OF
+from streamfw.contracts.administration import Administration
+from streamfw.engine.assembly.wrappers import dead_letter_of
 from streamfw.errors import BrokerRefused, SettleError, Unsupported
 from streamfw.message import ERROR, ERROR_TYPE, ORIGIN, ORIGIN_ATTEMPT, ORIGIN_GROUP, Headers
 from streamfw.outcome import ACK, RELEASE, Ack, DeadLetter, Drop, Outcome, Retry
-from streamfw.tables.letters import ROW, ROW_OF
 
 from ._kit import ConformanceKit, Member, bodies, errors_of, ids, numbered, outgoing
 

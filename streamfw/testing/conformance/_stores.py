@@ -9,17 +9,17 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from streamfw.administration import Administration
 from streamfw.broker import Broker, Connection
-from streamfw.contract import Contract
+from streamfw.contracts.administration import Administration
+from streamfw.contracts.limits import RateClaim, RateStore
+from streamfw.contracts.optional import Contract
+from streamfw.contracts.store.marks import MarkStore
+from streamfw.contracts.store.relays import KnownRelay, RelayStore
+from streamfw.contracts.store.schedules import ScheduleStore
+from streamfw.contracts.store.tracked import TrackedMessages, TrackedStore
+from streamfw.contracts.store.transactions import Transactions
 from streamfw.errors import BrokerRefused, Unsupported
-from streamfw.inbox.marks import MarkStore
-from streamfw.limit import RateClaim, RateStore
-from streamfw.outbox.relay_registry import KnownRelay, RelayStore
-from streamfw.outbox.tracked_messages import TrackedMessages, TrackedStore
 from streamfw.outcome import ACK
-from streamfw.scheduling.store import ScheduleStore
-from streamfw.store.transactions import Transactions
 
 from ._kit import ConformanceKit, outgoing
 

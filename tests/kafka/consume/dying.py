@@ -39,7 +39,7 @@ async def neighbour(number: int) -> None:
 
 async def main():
     if form == "never alone":  # as if a handler of another subscriber never ended
-        from streamfw.brokerkit.solo import Solo
+        from streamfw.contracts.solo import Solo
 
         async def enter_in_vain(*arguments, enter=Solo.enter):
             await enter(*arguments)

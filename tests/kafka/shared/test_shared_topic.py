@@ -13,8 +13,8 @@ from aiokafka.admin import AIOKafkaAdminClient
 from streamfw import App, DeadLetter, Retry, Shared, subscriber
 from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused, BrokerUnavailable
-from streamfw.shared.presence import Presence
-from streamfw.shared.reader import Reader
+from streamfw.features.shared.presence import Presence
+from streamfw.features.shared.reader import Reader
 from streamfw.testing.conformance._kit import outgoing
 from streamfw_kafka import KafkaBroker, Topic
 from streamfw_kafka.protocol.finished import finished_word
@@ -268,7 +268,7 @@ async def test_an_unreadable_partition_stops_no_other(site, monkeypatch):
             raise BrokerUnavailable("its node is away")
         return await fetch(self, address, size)
 
-    monkeypatch.setattr("streamfw.shared.reader.REST", 0.1)
+    monkeypatch.setattr("streamfw.features.shared.reader.REST", 0.1)
     async with site.reader(name) as reader:
         reader.log.forget()
         monkeypatch.setattr(chunks.Chunks, "fetch", failing)

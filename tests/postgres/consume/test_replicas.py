@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from streamfw import App, Backoff, Shared, subscriber
-from streamfw.tables import QueueTable
+from streamfw.brokerkit.own_tables import QueueTable
 from streamfw_postgres import Log, PostgresBroker, Queue
 from streamfw_postgres.publish.notifications import Wakes, channel_of
 from streamfw_postgres.sessions import turns
@@ -306,8 +306,8 @@ async def test_processes_that_divide_the_keys_divide_the_polls_after_silent_comm
 
 async def shared_readers(service, monkeypatch, stands_by):
     """Return two processes of a group. The first has scanned last, and the second knows that."""
-    monkeypatch.setattr("streamfw.shared.scanner.STANDS_BY", stands_by)
-    monkeypatch.setattr("streamfw.shared.scanner._STEADY", 3600)
+    monkeypatch.setattr("streamfw.features.shared.scanner.STANDS_BY", stands_by)
+    monkeypatch.setattr("streamfw.features.shared.scanner._STEADY", 3600)
     for _ in range(2):
         one = Replica(service.url, [Shared(Log("q"))], 60, {})
         await service.stack.enter_async_context(one.app.running())

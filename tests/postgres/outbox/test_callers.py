@@ -11,10 +11,10 @@ from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
 
 from streamfw import App, Outgoing, subscriber
+from streamfw.contracts.store.transactions import Transactions
 from streamfw.errors import OutcomeUnknown, Unroutable, Unsupported
 from streamfw.outbox import Outbox
 from streamfw.outcome import ACK
-from streamfw.store.transactions import Transactions
 from streamfw.testing import TestApp
 from tests.helpers import eventually
 from tests.postgres.outbox.kit import Target, app_of, brokers, store

@@ -8,12 +8,12 @@ from types import SimpleNamespace
 import pytest
 
 from streamfw import App, Backoff, Headers, Outgoing
-from streamfw.brokerkit.addresses import same_broker
 from streamfw.errors import Unavailable
 from streamfw.outbox import delays, outbox, relay
 from streamfw.outbox.outbox import restored, row_of
 from streamfw.outbox.ownership import Origin, spelt
 from streamfw.outbox.sharing import queue_to
+from streamfw.util.addresses import same_broker
 from streamfw_postgres import PostgresBroker, Queue
 from tests.helpers import eventually
 from tests.postgres.outbox.kit import Target, app_of, empty, store

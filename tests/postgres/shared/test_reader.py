@@ -8,11 +8,11 @@ import pytest
 from streamfw import App, Shared, subscriber
 from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused, BrokerUnavailable
+from streamfw.features.shared import replica, snapshots
+from streamfw.features.shared.contracts import ONLY_FOR, Removed, only_for
+from streamfw.features.shared.reader import Reader
+from streamfw.features.sqs.contracts import Definition
 from streamfw.message import Headers
-from streamfw.shared import replica, snapshots
-from streamfw.shared.contracts import ONLY_FOR, Removed, only_for
-from streamfw.shared.reader import Reader
-from streamfw.sqs.contracts import Definition
 from streamfw.testing.conformance._kit import outgoing
 from streamfw_postgres import Log
 from tests.helpers import eventually

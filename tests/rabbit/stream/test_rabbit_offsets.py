@@ -12,8 +12,8 @@ import asyncpg
 import pytest
 import rstream
 
+from streamfw.contracts.store.offsets import Bookmark, OffsetStore, Place
 from streamfw.errors import BrokerClosed, BrokerRefused, BrokerUnavailable
-from streamfw.store.offsets import Bookmark, OffsetStore, Place
 from streamfw.testing.conformance import OffsetsConformance, _offsets
 from streamfw_postgres import PostgresOffsets
 from streamfw_postgres.offsets import _STORE

@@ -13,6 +13,7 @@ import pytest
 
 from streamfw import Batch, Message, Retry, subscriber
 from streamfw.broker import Settlement, Subscription
+from streamfw.contracts.store.offsets import Place
 from streamfw.errors import (
     BrokerClosed,
     BrokerRefused,
@@ -23,7 +24,6 @@ from streamfw.errors import (
 )
 from streamfw.message import ORIGIN_OFFSET
 from streamfw.outcome import ACK
-from streamfw.store.offsets import Place
 from streamfw.testing.conformance import Member
 from streamfw_postgres import PostgresOffsets
 from streamfw_rabbit import (

@@ -15,7 +15,7 @@ from streamfw import App, DeadLetter, Message, Outgoing, Publisher, PublishError
 from streamfw.broker import Broker, Connection, Health, Source, Subscription
 from streamfw.errors import BrokerRefused, BrokerUnavailable, ConfigError, NotRunning, Rejected
 from streamfw.message import ERROR_TYPE
-from streamfw.middleware import Next
+from streamfw.vocabulary.middleware import Next
 from tests.helpers import eventually
 from tests.unit.rig import NATIVE, FakeSource, Order, away, prepared
 

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
-from streamfw.brokerkit import cancellation as ending
-from streamfw.brokerkit.cancellation import ended, to_its_end
+from streamfw.util import cancellation as ending
+from streamfw.util.cancellation import ended, to_its_end
 
 
 async def stubborn(lives: int) -> str:

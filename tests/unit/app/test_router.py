@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from streamfw import App, Message, Next, Router, subscriber
-from streamfw.declaration import declarations
 from streamfw.memory.broker import MemoryBroker
+from streamfw.vocabulary.declaration import declarations
 from tests.helpers import eventually
 
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from streamfw.broker import Subscription
+from streamfw.brokerkit.sql import discarding
 from streamfw.discarding.surroundings import Surroundings
-from streamfw.sql import discarding
 from tests.unit.kept_broker import runner
 
 APP = """

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from watchfiles import Change
 
-from streamfw.supervisor.reload import Source
+from streamfw.cli.supervisor.reload import Source
 from tests.unit.cli_rig import SERVICE, SLOW, Running, Start, starting
 
 BROKEN = "if True\n    pass"

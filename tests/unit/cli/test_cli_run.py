@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from streamfw.cli.supervisor import fleet, worker
 from streamfw.outcome import Backoff
-from streamfw.supervisor import fleet, worker
 from tests.unit.cli_rig import SERVICE, SLOW, Start, starting
 
 pytestmark = pytest.mark.timeout(180)

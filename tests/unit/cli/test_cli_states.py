@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.unit.cli_rig import starting
-from tests.unit.http.test_http import port_of
 from tests.unit.kept_broker import runner
+from tests.unit.observe.http.test_http import port_of
 
 SHOP = """
 import asyncio

@@ -12,10 +12,10 @@ import pytest
 
 from streamfw import Ack, App, Backoff, Batch, DeadLetter, Drop, Message, Outgoing, PublishError, Retry, subscriber
 from streamfw.broker import Connection
+from streamfw.contracts.store.marks import Marks
 from streamfw.errors import BrokerRefused, BrokerUnavailable, Unavailable
 from streamfw.inbox import Inbox, InboxMode
 from streamfw.inbox import inbox as inbox_module
-from streamfw.inbox.marks import Marks
 from streamfw.memory.broker import MemoryBroker, MemoryConnection
 from streamfw.outbox import Outbox
 from streamfw.testing import TestApp

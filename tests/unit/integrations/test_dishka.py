@@ -18,9 +18,9 @@ from dishka import (
 )
 
 from streamfw import App, Attempt, Backoff, Batch, Header, Message, MessageBatch, Outcome, Retry, State, subscriber
-from streamfw.build.signature import compile_call
 from streamfw.codec import JsonCodec
 from streamfw.component import Component
+from streamfw.engine.assembly.signature import compile_call
 from streamfw.integrations.dishka import FromDishka, MessageProvider, setup_dishka
 from tests.helpers import eventually, pumps_of
 from tests.unit.app.test_app import FakeBroker

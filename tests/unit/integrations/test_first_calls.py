@@ -14,7 +14,7 @@ import pytest
 
 from streamfw import App, every, message
 from streamfw.app import application
-from streamfw.build.builder import Builder
+from streamfw.engine.assembly.builder import Builder
 from streamfw.errors import NotRunning
 from streamfw.integrations.sync import SyncApp
 

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from streamfw import App, DeadLetter, Retry, subscriber
-from streamfw.administration import Administration
-from streamfw.failures.in_full import MOST_BYTES
+from streamfw.contracts.administration import Administration
+from streamfw.errors.in_full import MOST_BYTES
 from streamfw.jobs import Jobs, history
 from streamfw.jobs.history import Run, Wrapped, current_details
 from tests.helpers import eventually

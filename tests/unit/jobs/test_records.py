@@ -13,16 +13,16 @@ from datetime import timedelta
 import pytest
 
 from streamfw import App, Batch, DeadLetter, Limit, Message, Retry, subscriber
+from streamfw.brokerkit.own_tables import QueueTable
+from streamfw.brokerkit.sql.jobs import SqlRecords
 from streamfw.errors import BrokerUnavailable, DecodeError, NotRunning, OutcomeUnknown, PartialFailure
+from streamfw.features.scheduling import every
 from streamfw.inbox import Inbox
 from streamfw.integrations.sync import SyncApp
 from streamfw.jobs import JobFailed, Jobs, Ledger, Progress, UnknownJob, ledger, recorder
 from streamfw.memory.jobs import MemoryRecords
 from streamfw.message import Outgoing, Unique
 from streamfw.outbox.tracked import Tracked
-from streamfw.scheduling import every
-from streamfw.sql.jobs import SqlRecords
-from streamfw.tables import QueueTable
 from streamfw.testing import TestApp
 from tests.helpers import eventually, pumps_of
 

@@ -10,10 +10,10 @@ import pytest
 
 from streamfw import App, subscriber
 from streamfw.codec import MsgpackCodec
+from streamfw.contracts.store.jobs import Records
 from streamfw.errors import Rejected, Unsupported
 from streamfw.jobs import Finished, Jobs, Ledger
 from streamfw.memory.jobs import MemoryRecords
-from streamfw.store.jobs import Records
 from streamfw.testing import TestApp
 from tests.helpers import eventually
 

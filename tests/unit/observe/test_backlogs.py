@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from streamfw import App, subscriber
-from streamfw.administration import Administration
+from streamfw.contracts.administration import Administration
 from tests.helpers import eventually
 
 

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 import pytest
 
 from streamfw import App, DeadLetter, Message, subscriber
-from streamfw.administration import Administration
 from streamfw.broker import Delivery, Subscription
-from streamfw.failures.tracebacks import MOST_TRACEBACK, place_of, traceback_of
+from streamfw.contracts.administration import Administration
+from streamfw.errors.tracebacks import MOST_TRACEBACK, place_of, traceback_of
 from streamfw.message import ERROR, ERROR_PLACE, LEFT_OUT, TRACEBACK, Headers, Outgoing, lightened
 from streamfw.observe import logs
 from streamfw.outcome import Policy

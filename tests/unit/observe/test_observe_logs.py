@@ -19,12 +19,12 @@ import pytest
 
 from streamfw import App, Backoff, Batch, DeadLetter, Drop, Message, Retry, subscriber
 from streamfw.broker import Delivery, Subscription
+from streamfw.engine.runtime.offload.child import Setup
+from streamfw.engine.runtime.transaction import transactional
 from streamfw.errors import LeaseLost, Rejected
 from streamfw.observe import JsonFormatter, TextFormatter, configure_logging
 from streamfw.observe.logs import SubscriberLog, without_passwords
 from streamfw.outcome import Ack, Policy
-from streamfw.runtime.offload.child import Setup
-from streamfw.runtime.transaction import transactional
 from tests.helpers import eventually, pumps_of
 
 QUICK = Backoff(first=0.001, jitter=False)

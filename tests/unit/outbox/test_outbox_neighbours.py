@@ -7,13 +7,13 @@ from unittest.mock import AsyncMock
 import pytest
 
 from streamfw import App, Backoff, Message, Outgoing, subscriber
+from streamfw.contracts.store.relays import KnownRelay
 from streamfw.errors import BrokerUnavailable
 from streamfw.memory import MemoryBroker
 from streamfw.outbox import Tracked
 from streamfw.outbox.outbox import Outbox, row_of
 from streamfw.outbox.ownership import Origin
 from streamfw.outbox.relay import Relay
-from streamfw.outbox.relay_registry import KnownRelay
 from streamfw.outbox.sharing import HERE, Sharing, queue_to
 from tests.helpers import eventually
 

@@ -10,13 +10,13 @@ from typing import Any, Final
 from django.conf import settings
 
 from streamfw.brokerkit.option_errors import near
-from streamfw.build.declaration_checks import ELSEWHERE, option_mistakes
 from streamfw.component import ComponentUse
-from streamfw.declaration import declare
+from streamfw.engine.assembly.declaration_checks import ELSEWHERE, option_mistakes
 from streamfw.errors import ConfigError
 from streamfw.jobs import Jobs
 from streamfw.memory.broker import MemoryBroker
 from streamfw.util.django_setup import BACKEND, task_aliases
+from streamfw.vocabulary.declaration import declare
 
 __all__ = ["Alias", "sound_aliases"]
 

@@ -12,7 +12,7 @@ from typing import Any, Final, TypeAlias
 
 from django.core.exceptions import ImproperlyConfigured
 
-from streamfw.private.django import task_results
+from streamfw.brokerkit.private.django import task_results
 
 __all__ = [
     "RESULTS",

@@ -16,12 +16,12 @@ from django.utils import timezone
 
 from streamfw.app import App
 from streamfw.app.sandbox import current_sandbox
+from streamfw.brokerkit.private.django import CALLERS
 from streamfw.errors import DecodeError
 from streamfw.memory.broker import MemoryBroker
 from streamfw.message import new_message_id
 from streamfw.orm.drivers import transaction_optional
-from streamfw.private.django import CALLERS
-from streamfw.publishing.options import PublishOptions
+from streamfw.vocabulary.publish_options import PublishOptions
 
 from .aliases import Alias
 from .api import BaseTaskBackend, InvalidTask, Task, TaskResult, base, exceptions, signals

@@ -9,7 +9,7 @@ from django.conf import settings
 from django.core import checks
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from streamfw.private.django import under_django_tests
+from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.util.django_setup import task_aliases
 
 from .aliases import Alias

@@ -17,16 +17,16 @@ from asgiref.sync import async_to_sync
 from django.dispatch import Signal
 from django.utils import timezone
 
+from streamfw.brokerkit.private.django import set_return_value
+from streamfw.contracts.slot import SLOT, Slot
 from streamfw.errors import MessageError, StreamError
-from streamfw.failures.in_full import class_path, full_traceback
-from streamfw.failures.publishes import lacks_right
+from streamfw.errors.in_full import class_path, full_traceback
+from streamfw.errors.publishes import lacks_right
 from streamfw.jobs.history import Wrapped, current_details
 from streamfw.jobs.progress import PROGRESS, Progress
 from streamfw.jobs.recorder import MOST_BYTES, Cancelled
 from streamfw.outcome import Ack, DeadLetter, ErrorRule, Outcome, Retry
-from streamfw.parameters import LastAttempt
-from streamfw.private.django import set_return_value
-from streamfw.runtime.slot import SLOT, Slot
+from streamfw.vocabulary.parameters import LastAttempt
 
 from .api import RESULTS, Task, TaskResult, base, signals
 from .calls import Call, encoded

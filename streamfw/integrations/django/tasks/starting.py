@@ -12,8 +12,8 @@ from django.utils.module_loading import autodiscover_modules
 from streamfw.app import App
 from streamfw.app.sandbox import current_sandbox
 from streamfw.component import Component, RunningApp
+from streamfw.contracts.store.sql import in_thread
 from streamfw.observe.logs import JsonFormatter, TextFormatter
-from streamfw.store.sql import in_thread
 
 __all__ = ["WorkerStart"]
 

@@ -10,13 +10,13 @@ from django.utils.module_loading import import_string
 
 from streamfw.app import App
 from streamfw.broker import Broker
+from streamfw.brokerkit.store.naming import store_named
 from streamfw.codec import JsonCodec
 from streamfw.component import Component
 from streamfw.config.reading import read
 from streamfw.errors import BuildError, ConfigError
 from streamfw.jobs import Jobs
-from streamfw.router import Router
-from streamfw.store.naming import store_named
+from streamfw.vocabulary.router import Router
 
 from .aliases import Alias, sound_aliases
 from .database import TaskJobs, broker_of_tasks, is_default_database

@@ -1,1 +1,0 @@
-"""The types of bodies: annotations, pydantic models, and rows of tables."""

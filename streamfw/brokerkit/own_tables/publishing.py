@@ -1,0 +1,149 @@
+"""Turns messages into rows of a service's table, and refuses those that it has no columns for."""
+
+from __future__ import annotations
+
+import math
+import re
+from base64 import b64encode
+from collections.abc import Callable, Mapping
+from datetime import UTC, datetime
+from typing import Any, Final
+
+import msgspec
+
+from streamfw.brokerkit import header_column
+from streamfw.brokerkit.option_errors import near
+from streamfw.codec import JsonCodec, pydantic_bodies
+from streamfw.codec.row_types import json_value
+from streamfw.errors import Rejected
+from streamfw.message import CONTENT_TYPE, DUE, EXPIRES, TOMBSTONE, Outgoing
+
+from .decoding import RowBodies
+from .facts import ColumnFacts
+from .options import TIMES, QueueTable, needs_column
+
+__all__ = ["ROWS", "check_message", "fields_of", "rejected", "values_of", "without_years"]
+
+# Headers that streamfw adds to any message: the content type, and trace context in the forms of OpenTelemetry.
+_DISPENSABLE: Final = (
+    CONTENT_TYPE,
+    DUE,
+    "traceparent",
+    "tracestate",
+    "baggage",
+    "b3",
+    "uber-trace-id",
+    "x-amzn-trace-id",
+)
+_TRACING: Final = ("x-b3-", "uberctx-", "ot-tracer-", "ot-baggage-")
+
+
+class _RowCodec(JsonCodec):
+    """JSON with the bytes of top-level fields in Base64. pydantic would write them as text."""
+
+    def decoder(self, annotation: Any) -> Callable[[bytes], Any]:
+        return RowBodies(annotation)
+
+    def encode(self, value: Any) -> bytes:
+        if not pydantic_bodies.has_fields(type(value)):
+            return super().encode(value)
+        serializer = value.__pydantic_serializer__
+        fields = serializer.to_python(value, by_alias=True)
+        binary = {name: one for name, one in fields.items() if isinstance(one, bytes)} if type(fields) is dict else {}
+        if not binary:
+            return super().encode(value)
+        pydantic_bodies.refuse_secrets(fields)
+        names = {name for name, one in serializer.to_python(value, by_alias=False).items() if isinstance(one, bytes)}
+        others = msgspec.json.decode(
+            serializer.to_json(value, by_alias=True, exclude=names), type=dict[str, msgspec.Raw]
+        )
+        return msgspec.json.encode({**others, **{name: b64encode(one).decode() for name, one in binary.items()}})
+
+
+ROWS: Final = _RowCodec()
+"""The codec for tables without `payload`, whatever codec the app has."""
+
+
+def rejected(table: QueueTable, message: Outgoing, why: str) -> Rejected:
+    """Return the error for a message that a table can never take."""
+    return Rejected(f"table {table.table!r}: {why}", name=message.name, message_id=message.message_id)
+
+
+def check_message(table: QueueTable, message: Outgoing) -> None:
+    """Raise `Rejected` if a message has an option for which the table has no column."""
+    why = None
+    if message.unique is not None:
+        why = "it has no unique messages: give it a unique index, which refuses a second row"
+    elif message.body is TOMBSTONE:
+        why = "a tombstone is no row"
+    elif message.delay and table.due is None:
+        why = needs_column("delay=", "due", "a timestamp")
+    elif message.priority and table.priority is None:
+        why = needs_column("priority=", "priority", "an integer with the default 0")
+    elif message.key is not None and table.key is None:
+        why = needs_column("key=", "key", "text")
+    elif table.headers is None:
+        for name, _ in message.headers.pairs:
+            if name.lower() not in _DISPENSABLE and not name.lower().startswith(_TRACING):
+                why = needs_column("expires=" if name == EXPIRES else f"the header {name!r}", "headers", "JSON or text")
+    if why is not None:
+        raise rejected(table, message, why)
+
+
+def fields_of(table: QueueTable, message: Outgoing) -> dict[str, object]:
+    """Return the fields of a message that is its own row, as JSON has them. Raises `Rejected`."""
+    try:
+        fields = json_value(message.body)
+    except (ValueError, RecursionError):
+        fields = None
+    if not isinstance(fields, dict):
+        why = "the message is the row, so it must be an object with fields: publish one, or name a column with payload="
+        raise rejected(table, message, why)
+    return fields
+
+
+def values_of(table: QueueTable, message: Outgoing, columns: Mapping[str, ColumnFacts]) -> dict[str, object]:
+    """Return the values of a new row by column, without nulls. The other `columns` take their defaults, and a back end
+    adds the due time of `Outgoing.delay`. Raises `Rejected`.
+
+    Body and headers are `bytes`. Bytes in fields are text in Base64. An option replaces a field, except for the message
+    id, which every message has. Values for generated columns are left out.
+    """
+    check_message(table, message)
+    fields: dict[str, object] = fields_of(table, message) if table.payload is None else {table.payload: message.body}
+    for name in fields:
+        if name not in columns:
+            raise rejected(table, message, f"there is no column for the field {name!r}{near(name, columns)}")
+    for role in TIMES:
+        name = getattr(table, role)
+        if isinstance(value := fields.get(name), str) and columns[name].kind in ("integer", "number"):
+            fields[name] = _seconds(value)
+    try:
+        headers = header_column.encode(message.headers) if table.headers else None
+    except UnicodeEncodeError:
+        raise rejected(table, message, "a header's name has lone surrogates, which are no text") from None
+    identity = columns.get(table.message_id or "")
+    numbered = identity is not None and identity.kind == "integer" and identity.has_default
+    values = [
+        (None if numbered else table.message_id, message.message_id),
+        *fields.items(),
+        (table.queue, message.name),
+        (table.key, message.key),
+        (table.priority, message.priority or None),
+        (table.headers, headers),
+    ]
+    return {name: value for name, value in values if name and value is not None and not columns[name].generated}
+
+
+def without_years(duration: str) -> str:
+    """Return a duration of ISO 8601 in days. pydantic writes 365 of them as a year, which Postgres takes as longer."""
+    return re.sub(r"P(\d+)Y(?:(\d+)D)?(?=T|$)", lambda one: f"P{365 * int(one[1]) + int(one[2] or 0)}D", duration)
+
+
+def _seconds(text: str) -> int | str:
+    """Return a time as seconds since 1970. The table judges any other text."""
+    try:
+        time = msgspec.convert(text, datetime)
+    except msgspec.ValidationError:
+        return text
+    return math.ceil(time.replace(tzinfo=time.tzinfo or UTC).timestamp())

@@ -1,0 +1,146 @@
+"""What streamfw uses of SQLAlchemy beyond its documents."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final, NoReturn, cast
+
+from sqlalchemy import Connection, __version__, util
+from sqlalchemy.orm import Session, SessionTransaction
+
+from streamfw.brokerkit.private import PrivateParts
+from streamfw.contracts.store.watch import StatementWatch, ended_within
+
+__all__ = [
+    "ASYNCPG_ADAPTER",
+    "ASYNC_SESSIONS",
+    "BINDS",
+    "OWN_ENGINES",
+    "SESSIONS",
+    "LentConnection",
+    "binds_of",
+    "is_rolled_back",
+    "prepare_commit",
+    "raise_adapted",
+    "tell_adapter",
+]
+
+_WORKS: Final = "2.1.10"
+_HAS_STARTED_FLAG: Final = __version__.startswith("2.0.")
+_ASYNCPG: Final = "sqlalchemy.dialects.postgresql.asyncpg"
+
+SESSIONS: Final = PrivateParts(
+    "SQLAlchemy",
+    _WORKS,
+    "a session cannot share the transaction of a message",
+    {
+        "sqlalchemy.engine:Connection": "_commit_impl _rollback_impl _execute_context _handle_dbapi_exception",
+        "sqlalchemy.orm:SessionTransaction": "_prepare_impl _state",
+        "sqlalchemy.orm.session:SessionTransactionState": "DEACTIVE",
+        "sqlalchemy.sql.compiler:SQLCompiler": "binds",
+    },
+)
+ASYNC_SESSIONS: Final = PrivateParts(
+    "SQLAlchemy",
+    _WORKS,
+    "an AsyncSession cannot share the transaction of a message",
+    {"sqlalchemy.util": "await_only greenlet_spawn"},
+)
+ASYNCPG_ADAPTER: Final = PrivateParts(
+    "SQLAlchemy",
+    _WORKS,
+    "a session on asyncpg cannot share the transaction of a message",
+    {
+        f"{_ASYNCPG}:AsyncAdapt_asyncpg_connection": "_transaction _handle_exception isolation_level"
+        + (" _started" if _HAS_STARTED_FLAG else "")
+    },
+)
+OWN_ENGINES: Final = {
+    driver: PrivateParts(
+        "SQLAlchemy",
+        _WORKS,
+        "no async engine can be made from the broker's URL, and the app needs Sessions(async_sessionmaker(engine))",
+        {f"sqlalchemy.dialects.{dialect}.{driver}:AsyncAdapt_{driver}_dbapi.connect": "async_creator_fn"},
+    )
+    for dialect, driver in (("postgresql", "asyncpg"), ("mysql", "asyncmy"))
+}
+BINDS: Final = PrivateParts(
+    "SQLAlchemy",
+    _WORKS,
+    "using= does not find the engines in the binds= of a session",
+    {"sqlalchemy.orm:Session": "binds|_Session__binds"},
+)
+
+
+def binds_of(session: Session) -> list[Any]:
+    """Return the engines in ``binds=``. They are public from SQLAlchemy 2.1 on."""
+    if not BINDS.warn():
+        return []
+    given: Any = session
+    return list((given.binds if hasattr(given, "binds") else given._Session__binds).values())
+
+
+def prepare_commit(transaction: SessionTransaction) -> None:
+    """Do the first half of a commit: call the ``before_commit`` listeners, and flush."""
+    transaction._prepare_impl()
+
+
+def is_rolled_back(savepoint: SessionTransaction) -> bool:
+    """Return whether a flush has failed in it. Its ``is_active`` is also false while it commits."""
+    return savepoint._state.name == "DEACTIVE"
+
+
+def tell_adapter(adapter: Any, transaction: object) -> None:
+    """Keep the adapter of asyncpg from sending ``BEGIN`` and ``COMMIT`` again."""
+    adapter._transaction = transaction
+    if _HAS_STARTED_FLAG:
+        adapter._started = transaction is not None
+
+
+def raise_adapted(adapter: Any, error: Exception) -> None:
+    """Raise an error of asyncpg as its adapter would."""
+    adapter._handle_exception(error)
+
+
+class LentConnection(Connection):
+    """While it has a `watch`, only the store ends its transaction: a commit does nothing, and after a rollback every
+    statement is refused. SQLAlchemy's events cannot prevent either, so this overrides its private methods."""
+
+    watch: StatementWatch | None = None
+    rolled_back = False
+
+    def commit(self) -> None:
+        """Like ``session.commit()`` in a handler."""
+        if self.watch is None:
+            super().commit()
+        else:
+            self.watch.cleaned("commit")
+
+    def _commit_impl(self) -> None:
+        if self.watch is None:
+            super()._commit_impl()
+
+    def _rollback_impl(self) -> None:
+        if self.watch is None:
+            super()._rollback_impl()
+        self.rolled_back = True
+
+    def _execute_context(self, dialect: Any, constructor: Any, statement: Any, *args: Any, **more: Any) -> Any:
+        if self.watch is None:
+            return super()._execute_context(dialect, constructor, statement, *args, **more)
+        if self.rolled_back:
+            raise ended_within("session.begin_nested()")
+        sql, has_values = str(statement), any(args[0] or ()) or getattr(statement, "binds", None)
+        if not has_values and (kept := self.watch.cleaned(sql, scripts=dialect.name == "postgresql")) is not sql:
+            return self.exec_driver_sql(kept)
+        with self.watch.statement(sql):
+            return super()._execute_context(dialect, constructor, statement, *args, **more)
+
+    def _handle_dbapi_exception(self, e: BaseException, *args: Any, **more: Any) -> NoReturn:
+        """After a cancellation, SQLAlchemy would close the connection. Only MySQL's drivers cannot go on."""
+        if self.watch is None or not isinstance(e, asyncio.CancelledError) or self.dialect.name in ("mysql", "mariadb"):
+            super()._handle_dbapi_exception(e, *args, **more)
+        if self.dialect.name == "sqlite":
+            driver = cast(Any, self.connection.driver_connection)
+            util.await_only(driver.cursor())  # its thread has left the statement then
+        raise e

@@ -1,0 +1,418 @@
+"""The connection of a broker on plain SQL."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from abc import abstractmethod
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from streamfw.broker import Connection, Health, Source, Subscription
+from streamfw.brokerkit.combining import Combined
+from streamfw.brokerkit.leases.groups import sibling_groups
+from streamfw.brokerkit.leases.suspects import Neighbour
+from streamfw.brokerkit.leases.term import term_of
+from streamfw.brokerkit.own_tables.groups import DatabaseGroups
+from streamfw.brokerkit.own_tables.letters import TableLetters
+from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.brokerkit.own_tables.source import RowSource
+from streamfw.contracts.administration import Administration, DeadLetters, QueueStatus, Retrying, RetryingMessage
+from streamfw.contracts.limits import PermitStore, Rates, RateStore, StoredPermits
+from streamfw.contracts.store.jobs import JobStore, Records
+from streamfw.contracts.store.marks import Marks, MarkStore
+from streamfw.contracts.store.relays import RelayRegistry, RelayStore
+from streamfw.contracts.store.tracked import TrackedMessages, TrackedStore
+from streamfw.contracts.store.transactions import Transactions, UnitOfWork
+from streamfw.contracts.unique import UniqueMessages
+from streamfw.errors import (
+    BrokerClosed,
+    BrokerError,
+    BrokerRefused,
+    OutcomeUnknown,
+    PublishError,
+    Rejected,
+    Unavailable,
+)
+from streamfw.errors.publishes import caused
+from streamfw.message import Message, Outgoing, Unique
+from streamfw.util.cancellation import ended
+
+from .administration import SqlDeadLetters, read_status, read_waiting
+from .database import Database, Session
+from .discarding import SqlDiscarding
+from .jobs import SqlRecords
+from .keyed_rows import KeyedRows
+from .layout import Layout, standard_layout
+from .lookout import OWN_POLL, Lookout
+from .marks import SqlMarks
+from .outbox import SqlRelays, SqlTracked
+from .own_administration import DeadRows, read_rows, read_tables
+from .own_layout import OwnLayout
+from .own_rows import OwnRows
+from .permits import SqlPermits
+from .queues import Queues, text_mistake
+from .rates import SqlRates
+from .retries import end_pauses, read_retries
+from .rows import SqlRows
+from .schedules import SqlSchedules
+from .schema import FORMAT
+from .standard_rows import StandardRows
+from .unique import UniqueKeys, sweep
+from .units import LeaseSource, SqlUnit
+
+__all__ = ["SqlConnection", "check_format", "name_mistakes"]
+
+_STANDARD: Final = " (standard table)"  # after a group that has moved to a table of the service
+_NOTE_READERS: Final = 60.0  # seconds
+_HELD: Final = "an open transaction has held this unique key for command_timeout: end it, or publish in it with using="
+
+
+async def check_format(session: Session) -> int:
+    """Return the format of the tables. Raises `BrokerRefused` if this release cannot use them."""
+    for version, compatible in await session.rows("select version, compatible from streamfw_format"):
+        if compatible <= FORMAT:
+            return int(version)
+        raise BrokerRefused(f"the tables have format {version}, and this release knows {FORMAT}: upgrade streamfw")
+    raise BrokerRefused("the table streamfw_format is empty: restore the database from a backup")
+
+
+def name_mistakes(queues: Queues, subscription: Subscription) -> Iterator[str]:
+    """Yield the names of a subscription that the tables cannot store."""
+    if not subscription.group:
+        yield "a group needs a name"
+    names = subscription.name, subscription.group, subscription.dead_letter or ""
+    yield from filter(None, map(queues.name_mistake, names))
+
+
+class SqlConnection(
+    SqlSchedules,
+    SqlDiscarding,
+    Administration,
+    Retrying,
+    Transactions,
+    MarkStore,
+    JobStore,
+    TrackedStore,
+    RelayStore,
+    RateStore,
+    PermitStore,
+    UniqueMessages,
+    DatabaseGroups,
+    Connection,
+):
+    """A back end adds `begin`, which creates the tables, and `layout_of`. `lease` and `poll` are seconds."""
+
+    def __init__(self, database: Database, lease: float, poll: float, max_body: int) -> None:
+        self.database, self._lease, self._poll = database, lease, poll
+        self.standard = Queues(database.dialect, max_body, self.wake)
+        self.closed = False
+        self.sources: list[RowSource] = []
+        self._readers: dict[Neighbour, StandardRows] = {}
+        self.lookout = Lookout(database, self._readers, poll if poll < OWN_POLL else math.inf)
+        self._noting: asyncio.Task[None] | None = None
+        self._publish = Combined(self._stored)
+
+    def check_open(self) -> None:
+        """Raise `BrokerClosed` after `close`."""
+        if self.closed:
+            raise BrokerClosed("the connection to the database was closed")
+
+    # ---------------------------------------------------------------- sources
+
+    @abstractmethod
+    async def layout_of(self, subscription: Subscription) -> OwnLayout:
+        """Read and check a table of the service. Raises `BrokerRefused`, which names what is wrong."""
+
+    def new_source(self, subscription: Subscription, rows: SqlRows, lease: float) -> RowSource:
+        """Return a source in the subscription's form."""
+        poll = self._poll
+        if isinstance(rows, StandardRows):  # the lookout polls for it
+            poll = max(poll, OWN_POLL)
+        return LeaseSource(self, self.database, self.standard, subscription, rows, lease, poll)
+
+    async def expect(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
+        """See `Connection.expect`."""
+        self.check_open()
+        standard = [one for one in subscriptions if not isinstance(one.source, QueueTable)]
+        for name, groups in sibling_groups(standard).items():
+            await self.database.write(partial(self.standard.register_all, name=name, groups=groups))
+        return ()
+
+    async def read_table(self, table: QueueTable) -> None:
+        """See `DatabaseGroups.read_table`."""
+        if (inserts := self.standard.inserts) is None:
+            raise BrokerRefused(f"this connection has no table {table.table!r}")
+
+        async def look(session: Session) -> None:
+            await inserts.read_layout(session, table)
+
+        await self.database.read(look)
+
+    async def check_table(self, subscription: Subscription, table: QueueTable) -> None:
+        """See `DatabaseGroups.check_table`."""
+        self._check(subscription)
+        await self.layout_of(subscription)
+
+    async def register_group(self, subscription: Subscription, siblings: Sequence[Subscription]) -> None:
+        """See `DatabaseGroups.register_group`."""
+        self._check(subscription)
+        await self.expect(siblings)
+        await self.database.write(partial(self._register, subscription=subscription))
+
+    def _check(self, subscription: Subscription) -> None:
+        self.check_open()
+        for mistake in name_mistakes(self.standard, subscription):
+            raise BrokerRefused(f"{subscription!r}: {mistake}")
+
+    async def open(self, subscription: Subscription) -> Source:
+        """See `Connection.open`."""
+        self._check(subscription)
+        lease = self._term_of(subscription.source)
+        rows: SqlRows
+        if isinstance(subscription.source, QueueTable):
+            rows = OwnRows(self.database, self.standard, await self.layout_of(subscription), subscription, lease)
+        else:
+            consumer = await self.database.write(lambda session: self._register(session, subscription))
+            layout = standard_layout(self.database.dialect, consumer)
+            keyed = subscription.permits is not None and subscription.permits.by_key and not subscription.ordered_by
+            rows = (KeyedRows if keyed else StandardRows)(self.database, self.standard, layout, subscription, lease)
+        if self._noting is None:
+            with suppress(BrokerError):  # for programs that never run for a minute
+                await sweep(self.database, pages=20)
+        self.check_open()
+        source = self.new_source(subscription, rows, lease)
+        self.sources.append(source)
+        if isinstance(rows, StandardRows):
+            self._readers[source] = rows
+            self.lookout.start()
+        self._noting = self._noting or asyncio.create_task(self._note_readers(), name="streamfw readers")
+        await source.begin()
+        return source
+
+    def _term_of(self, source: object) -> float:
+        return term_of(getattr(source, "lease", None) or self._lease)
+
+    async def _register(self, session: Session, subscription: Subscription) -> int:
+        if subscription.dead_letter is not None:
+            await self.standard.groups(session, subscription.dead_letter)
+        return await self.standard.register(session, subscription.name, subscription.group)
+
+    async def _note_readers(self) -> None:
+        while True:
+            await asyncio.sleep(_NOTE_READERS)
+            with suppress(BrokerError):  # the sources report it
+                for source in [one for one in self.sources if one in self._readers]:
+                    await self._keep_registered(source)
+                consumers = sorted([rows.consumer for rows in self._readers.values()])
+                await self.database.write(partial(self.standard.note_readers, consumers=consumers))
+                await sweep(self.database)
+
+    async def _keep_registered(self, source: RowSource) -> None:
+        """Register a group again that was removed while it runs. Otherwise it would get nothing, for ever."""
+        subscription = source.subscription
+        groups = await self.database.read(partial(self.standard.groups, name=subscription.name, create=False))
+        if (rows := self._readers.get(source)) is not None and groups.get(subscription.group) != rows.consumer:
+            self.database.log.warning("%r was forgotten while it runs, and is registered again", subscription)
+            consumer = await self.database.write(partial(self._register, subscription=subscription))
+            rows.layout = standard_layout(self.database.dialect, consumer)
+            self.wake([subscription.name])
+
+    def wake(self, names: Iterable[str] | None = None) -> None:
+        """Let the sources of these names (None: all) look for messages."""
+        wanted = None if names is None else set(names)
+        for source in self.sources:
+            if wanted is None or source.name in wanted:
+                source.wake()
+
+    def available(self, queue: str) -> None:
+        """See `Home.available`."""
+        self.wake([queue])
+
+    def forget(self, source: Neighbour) -> None:
+        """See `Home.forget`."""
+        self.sources = [one for one in self.sources if one is not source]
+        self._readers.pop(source, None)
+
+    # ------------------------------------------------------------- publishing
+
+    async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
+        """See `Connection.publish`. An accepted message is committed. Concurrent calls share a transaction."""
+        self.check_open()
+        for one in messages if self.database.dialect.lock else ():
+            if one.unique is not None:  # an open transaction may have its key, and others must not wait for that
+                return [(await self._stored([each], each.unique))[0] for each in messages]
+        return await self._publish(messages)
+
+    async def _stored(self, messages: Sequence[Outgoing], alone: Unique | None = None) -> Sequence[PublishError | None]:
+        async def probed(session: Session, key: str) -> Sequence[PublishError | None]:
+            await UniqueKeys(session, self.database.dialect, messages[0].name).probe(key)
+            return await self.standard.store(session, messages)
+
+        try:
+            work = partial(self.standard.store, messages=messages) if alone is None else partial(probed, key=alone.key)
+            answers = await self.database.write(work)
+        except BrokerClosed:
+            raise
+        except BrokerError as error:
+            failure = self.database.failure(error)
+            if failure == "refused" and (half := len(messages) // 2):
+                return [*await self._stored(messages[:half]), *await self._stored(messages[half:])]
+            kind = OutcomeUnknown if failure == "cut" else Rejected if failure == "refused" else Unavailable
+            why = f"{_HELD}: {error}" if alone is not None and failure == "locked" else str(error)
+            return [caused(kind(why, name=one.name, message_id=one.message_id), error) for one in messages]
+        self.wake([message.name for message in messages])
+        return answers
+
+    async def cancel(self, name: str, *, message_id: str | None = None, unique_key: str | None = None) -> bool:
+        """See `UniqueMessages.cancel`."""
+        return await self._change(name, message_id, lambda keys: keys.cancel(message_id, unique_key))
+
+    async def reschedule(
+        self, name: str, delay: float, *, message_id: str | None = None, unique_key: str | None = None
+    ) -> bool:
+        """See `UniqueMessages.reschedule`."""
+        return await self._change(name, message_id, lambda keys: keys.reschedule(message_id, unique_key, delay))
+
+    async def _change(self, name: str, message_id: str | None, change: Callable[[UniqueKeys], Awaitable[bool]]) -> bool:
+        async def work(session: Session) -> bool:
+            return await change(UniqueKeys(session, self.database.dialect, name))
+
+        self.check_open()
+        if changed := not text_mistake(name + (message_id or "")) and await self.database.join(work):
+            self.wake([name])
+        return changed
+
+    # ------------------------------------------------------------------ store
+
+    def transaction(self) -> SqlUnit:
+        """See `Transactions.transaction`."""
+        self.check_open()
+        return SqlUnit(self, self.database, self.standard)
+
+    def marks(self) -> Marks:
+        """See `MarkStore.marks`."""
+        return SqlMarks(self.database)
+
+    def jobs(self, unit: UnitOfWork | None = None) -> Records:
+        """See `JobStore.jobs`."""
+        if isinstance(unit, SqlUnit):
+            return SqlRecords(self.database.dialect, unit.run, unit.run)
+        return SqlRecords(self.database.dialect, self.database.read, self.database.join)
+
+    def tracked(self) -> TrackedMessages:
+        """See `TrackedStore.tracked`."""
+        return SqlTracked(self.database)
+
+    def relays(self) -> RelayRegistry:
+        """See `RelayStore.relays`."""
+        return SqlRelays(self.database, self.standard)
+
+    async def rates(self) -> Rates:
+        """See `RateStore.rates`."""
+        return SqlRates(self.database)
+
+    async def permits_of(self, name: str, group: str, source: object, parts: int | None) -> StoredPermits:
+        """See `PermitStore.permits_of`."""
+        permits = SqlPermits(self.database, name, group, self._term_of(source))
+        await permits.check()
+        return permits
+
+    # --------------------------------------------------------- administration
+
+    async def queues(self, subscriptions: Sequence[Subscription] = ()) -> Sequence[QueueStatus]:
+        """See `Administration.queues`."""
+        found = {(one.name, one.group): one for one in await self.database.read(read_status)}
+        if (inserts := self.standard.inserts) is None:
+            return list(found.values())
+        readers = inserts.routes.readers(subscriptions)
+        for one in await self.database.read(lambda session: read_tables(session, inserts, readers, self.database.log)):
+            if (other := found.get((one.name, one.group))) is not None and one.group:
+                found[one.name, one.group + _STANDARD] = replace(other, group=one.group + _STANDARD)
+            elif other is not None:  # dead letters in both places
+                one = replace(other, waiting=(one.waiting or 0) + (other.waiting or 0))
+            found[one.name, one.group] = one
+        return list(found.values())
+
+    async def registered_groups(self) -> Sequence[tuple[str, str]]:
+        """Return the name and group of each queue in the standard table, without reading messages."""
+        rows = await self.database.read(lambda session: session.rows("select queue, grp from streamfw_consumer", []))
+        return [(name, group) for name, group in rows]
+
+    async def peek(self, subscription: Subscription, limit: int = 100) -> Sequence[Message]:
+        """See `Administration.peek`."""
+        name, group = subscription.name, subscription.group
+        if (inserts := self.standard.inserts) is not None:
+            if (reader := inserts.routes.reader_for(subscription)) is not None:
+                return await self.database.read(partial(read_rows, inserts=inserts, reader=reader, limit=limit))
+            if not group and any(one.table.marks_dead for one in inserts.routes.dying_at(name)):
+                return await (await self.dead_letters(name)).list(limit)
+        return await self.database.read(lambda s: read_waiting(s, name, group.removesuffix(_STANDARD), limit))
+
+    async def _layout_for(self, session: Session, subscription: Subscription) -> tuple[Layout, bool]:
+        """Return the layout of a subscription's rows, and whether they are in the standard table."""
+        name, group = subscription.name, subscription.group
+        if (inserts := self.standard.inserts) is not None and (reader := inserts.routes.reader_for(subscription)):
+            return await inserts.read_layout(session, reader.table), False
+        groups = await self.standard.groups(session, name, create=False)
+        return standard_layout(self.database.dialect, groups.get(group.removesuffix(_STANDARD), 0)), True
+
+    async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
+        """See `Retrying.retries`."""
+        holds = subscription.ordered_by is not None and subscription.retries_hold_key
+
+        async def work(session: Session) -> Sequence[RetryingMessage]:
+            layout, standard = await self._layout_for(session, subscription)
+            return await read_retries(session, layout, standard, subscription.name, limit, holds)
+
+        return await self.database.read(work)
+
+    async def retry_now(self, subscription: Subscription, message_ids: Sequence[str]) -> int:
+        """See `Retrying.retry_now`."""
+        layout, standard = await self.database.read(partial(self._layout_for, subscription=subscription))
+        count = await self.database.write(lambda session: end_pauses(session, layout, standard, set(message_ids)))
+        self.wake([subscription.name])
+        return count
+
+    async def stored_ids(self, name: str) -> set[str]:
+        """Return the ids of the unfinished messages at a name, for `CallerUnit.witness`."""
+        sql = "select message_id from streamfw_consumer c join streamfw_message m on m.consumer = c.id where queue = ?"
+        return {row[0] for row in await self.database.rows(sql, [name])}
+
+    async def dead_letters(self, name: str) -> DeadLetters:
+        """See `Administration.dead_letters`."""
+        self.check_open()
+        letters, inserts = SqlDeadLetters(self.database, self.standard, name), self.standard.inserts
+        if inserts is None or not (readers := inserts.routes.dying_at(name)):
+            return letters
+        return TableLetters(letters, readers, partial(DeadRows, self.database, self.standard, inserts))
+
+    async def withdraw(self, name: str, group: str) -> int:
+        """See `Administration.withdraw`."""
+        return await self.database.write(lambda session: self.standard.withdraw(session, name, group))
+
+    async def check(self) -> Health:
+        """See `Connection.check`."""
+        self.check_open()
+        try:
+            return Health(True, f"tables of format {await self.database.read(check_format)}")
+        except BrokerClosed:
+            raise
+        except BrokerError as error:
+            return Health(False, str(error))
+
+    async def close(self) -> None:
+        """See `Connection.close`."""
+        if self.closed:
+            return
+        try:
+            await ended([self._noting] if self._noting else [])
+            await self.lookout.close()
+            await asyncio.gather(*(source.close() for source in self.sources))
+        finally:
+            self.closed = True
+            await self.database.close()

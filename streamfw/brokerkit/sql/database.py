@@ -1,0 +1,199 @@
+"""What a back end supplies: a way to run statements, and the places where its SQL differs.
+
+Theory of operation
+    All access is *work*: an async function of a `Session`, which awaits nothing but that session. So a blocking driver
+    runs a whole transaction with one hop to its thread, and a server may repeat work after a deadlock. Work changes
+    nothing in the process that a repetition would not overwrite.
+
+    Statements have ``?`` for values. Work that writes sees what is committed at each statement, and locks the rows that
+    it decides on. With one writer at a time, those locks are empty text.
+"""
+
+from __future__ import annotations
+
+import zlib
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence, Sized
+from logging import Logger
+from typing import Any, ClassVar, Protocol, TypeAlias, TypeVar
+
+from streamfw.brokerkit import header_column
+from streamfw.brokerkit.leases.table import Failure
+from streamfw.contracts.store.sql import Loan
+from streamfw.contracts.store.transactions import Terms
+from streamfw.contracts.store.watch import StatementWatch
+from streamfw.errors import BrokerError
+from streamfw.message import Outgoing
+
+__all__ = ["SECOND", "Database", "Dialect", "OpenTransaction", "Record", "Session", "Work", "chunks", "slots"]
+
+T = TypeVar("T")
+Record: TypeAlias = Sequence[Any]
+Work: TypeAlias = Callable[["Session"], Coroutine[object, None, T]]
+SECOND = 1_000_000  # times are microseconds since 1970
+
+
+class Session(Protocol):
+    """One connection. Errors of its driver pass through work, and `Database` translates them."""
+
+    async def rows(self, sql: str, values: Sequence[object] = ()) -> Sequence[Record]:
+        """Return the rows of a query."""
+
+    async def named(self, sql: str, values: Sequence[object] = ()) -> Sequence[Mapping[str, object]]:
+        """Return the rows of a query by the names of their columns."""
+
+    async def run(self, sql: str, values: Sequence[object] = ()) -> int:
+        """Execute a statement. Return how many rows it has matched, changed or not."""
+
+    async def many(self, sql: str, rows: Sequence[Sequence[object]]) -> None:
+        """Execute a statement for each of these rows, which may be none."""
+
+    async def now(self) -> int:
+        """Return the time of the database."""
+
+
+class OpenTransaction(Protocol):
+    """The transaction of a handler. `connection` is what the handler gets. Methods raise `BrokerError`."""
+
+    connection: object
+    loan: Loan | None
+    watch: StatementWatch
+
+    async def begin(self, first: Work[None] | None) -> None:
+        """Begin, and run `first`."""
+
+    async def run(self, work: Work[T]) -> T:
+        """Run work, in turn with the handler's other calls."""
+
+    async def commit(self, last: Work[None] | None) -> None:
+        """Run `last`, and commit."""
+
+    async def close(self) -> None:
+        """Roll back unless it is committed, and give the connection back. Also called after a failed `begin`."""
+
+    def explained(self, error: Exception) -> BrokerError | None:
+        """Return what is behind an error of the handler, if that is the state of the transaction."""
+
+    def was_ended(self) -> bool:
+        """See `UnitOfWork.was_ended`."""
+
+
+class Dialect(ABC):
+    """The differences in SQL. The defaults suit a database with one writer.
+
+    - `types`: for the tables in `schema`.
+    - `lock`, `skip_locked`, `latest`: endings of a query that locks its rows, passes over locked ones, or reads what is
+      committed even in a transaction with an older snapshot.
+    - `longest_name`: bytes of the name of a queue, group or schedule.
+    - `unpadding`: assignments of a claim that remove the padding of `stored_headers`, each with a comma after it.
+    """
+
+    types: ClassVar[Mapping[str, str]]
+    partial_indexes = True
+    lock = skip_locked = latest = unpadding = ""
+    longest_name: int | None = None
+
+    @abstractmethod
+    def quoted(self, name: str) -> str:
+        """Return an identifier for a statement."""
+
+    def indexed(self, table: str, index: str | None = "primary") -> str:
+        """Return a table for a statement that has to use an index, where a scan would lock or wait for other rows."""
+        return table
+
+    def by_ranges(self, column: str) -> str:
+        """Return an ending of a condition by ids that keeps it from scanning its index. `column` is not in that."""
+        return ""
+
+    def null_range(self, column: str) -> str:
+        """Return the condition that a time is null, for a query that reads an index in the order of that column."""
+        return f"{column} is null"
+
+    def not_among(self, column: str, values: Collection[object]) -> tuple[str, list[object]]:
+        """Return the condition that a column has none of these values, however many they are, and its values."""
+        return f"{column} not in ({slots(values)})", list(values)
+
+    def delete(self, table: str, index: str | None = "primary") -> str:
+        """Return the beginning of a deletion; see `indexed`."""
+        return f"delete from {table}"
+
+    def verbatim(self, sql: str) -> str:
+        """Return SQL of the service so that no ``?`` in it is taken for a value."""
+        return sql
+
+    @abstractmethod
+    def on_conflict(self, key: Sequence[str], replaced: Sequence[str] = ()) -> str:
+        """Return the ending of an insert that locks a row with the same key instead, and sets its `replaced`."""
+
+    def stored_headers(self, message: Outgoing) -> bytes | None:
+        """Return the headers of a new row of the standard table."""
+        return header_column.encode(message.headers)
+
+    def refusal(self, error: Exception) -> str | None:
+        """Return the reason if an error of a session means that a table refuses a row. The transaction goes on."""
+        return None
+
+    def lacks_name(self, error: Exception) -> bool:
+        """Return whether an error of a session is about a missing column or index. The transaction goes on."""
+        return False
+
+    async def take_turn(self, session: Session, name: str) -> None:
+        """Wait for the other transactions that have called this with `name`. Only for short ones."""
+        if self.lock:
+            sql = f"insert into streamfw_turn (id) values (?) {self.on_conflict(['id'])}"
+            await session.run(sql, [zlib.crc32(name.encode("utf-8", "replace")) % 4096])
+
+
+class Database(ABC):
+    """The connections of one `SqlConnection`. Methods raise `BrokerError`, and `BrokerClosed` after `close`."""
+
+    dialect: Dialect
+    log: Logger
+
+    @abstractmethod
+    async def read(self, work: Work[T]) -> T:
+        """Run work that only reads."""
+
+    @abstractmethod
+    async def write(self, work: Work[T]) -> T:
+        """Run work in a transaction, and commit."""
+
+    async def settle(self, work: Work[T]) -> T:
+        """Like `write`, but soon fail as ``locked`` if another session has one of its rows."""
+        return await self.write(work)
+
+    async def renew(self, work: Work[T], meanwhile: Work[T]) -> T:
+        """Run work that extends leases, without waiting for handlers. A database that a handler of this process has
+        locked as a whole answers with the reading `meanwhile`, and runs `work` before it gives up the lock."""
+        return await self.write(work)
+
+    async def join(self, work: Work[T]) -> T:
+        """Like `write`, but in the transaction of the calling handler if it would have to wait for that."""
+        return await self.write(work)
+
+    @abstractmethod
+    def transaction(self, terms: Terms) -> OpenTransaction:
+        """Return a transaction for a handler, without I/O."""
+
+    @abstractmethod
+    def failure(self, error: BrokerError) -> Failure | None:
+        """Classify an error of these methods."""
+
+    @abstractmethod
+    async def close(self) -> None:
+        """Close all connections, within a few seconds. Never raises."""
+
+    async def rows(self, sql: str, values: Sequence[object] = ()) -> Sequence[Record]:
+        """Return the rows of one query."""
+        return await self.read(lambda session: session.rows(sql, values))
+
+
+def slots(values: Sized) -> str:
+    """Return a ``?`` for each value."""
+    return ("?," * len(values))[:-1]
+
+
+def chunks(items: Sequence[T], size: int = 1000) -> Iterator[Sequence[T]]:
+    """Split items so that one statement can take each part."""
+    for start in range(0, len(items), size):
+        yield items[start : start + size]

@@ -1,0 +1,107 @@
+"""Removes messages from the queues of a broker on plain SQL. The functions with a session are work; see `database`."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import AsyncIterator, Iterable, Sequence
+from functools import partial
+
+from streamfw.broker import Subscription
+from streamfw.brokerkit import header_column
+from streamfw.brokerkit.own_tables.discarding import on_table
+from streamfw.contracts.administration import PORTION, Discarding, Portion, Removal
+
+from .database import Database, Record, Session, slots
+from .layout import Layout, delete_messages
+from .own_discarding import remove_rows
+from .own_layout import OwnLayout
+from .queues import Queues, text_mistake
+from .unique_windows import UniqueWindows
+
+__all__ = ["SqlDiscarding"]
+
+
+class SqlDiscarding(Discarding):
+    """The part of a connection that removes messages."""
+
+    database: Database
+    standard: Queues
+
+    @abstractmethod
+    def wake(self, names: Iterable[str] | None = None) -> None:
+        """Let the sources of these names look for messages."""
+
+    @abstractmethod
+    async def _layout_for(self, session: Session, subscription: Subscription) -> tuple[Layout, bool]:
+        """Return the layout of a subscription's rows, and whether they are in the standard table."""
+
+    @abstractmethod
+    async def layout_of(self, subscription: Subscription) -> OwnLayout:
+        """Read and check a table of the service."""
+
+    async def remove(self, subscription: Subscription, removal: Removal) -> AsyncIterator[Portion]:
+        """See `Discarding.remove`. A pause is stored in its row, so the key is free with it."""
+        if text_mistake(subscription.name + subscription.group + (removal.message_id or "")):
+            return
+        inserts = self.standard.inserts
+        if inserts is None or (reader := inserts.routes.reader_for(subscription)) is None:
+            layout, _ = await self.database.read(partial(self._layout_for, subscription=subscription))
+            portions = _StandardRemoval(self.database, self.standard, subscription, removal, layout).portions()
+        else:
+            of_table = on_table(subscription, reader)
+            portions = remove_rows(self.database, self.standard, await self.layout_of(of_table), of_table, removal)
+        async for portion in portions:
+            self.wake([subscription.name, subscription.dead_letter or ""])
+            yield portion
+
+
+class _StandardRemoval:
+    """One removal from the standard table. It looks for rows without the lock for writing."""
+
+    def __init__(
+        self, database: Database, queues: Queues, subscription: Subscription, removal: Removal, layout: Layout
+    ) -> None:
+        self._database, self._queues, self._layout = database, queues, layout
+        self._subscription, self._removal = subscription, removal
+        self._windows = UniqueWindows(database.dialect, subscription.name)
+
+    async def portions(self) -> AsyncIterator[Portion]:
+        layout, removal = self._layout, self._removal
+        sql = f"select min(id), max(id) from {layout.by_order} where consumer = ?"
+        ((first, last),) = await self._database.rows(sql, layout.values)
+        await self._windows.read(self._database)
+        where, values = "substr(message_id, 1, ?) = ?", [len(removal.prefix), removal.prefix]
+        if removal.message_id is not None:
+            where, values = "message_id = ?", [removal.message_id]
+        # ``+`` keeps SQLite at the primary key. With the group's index, it would sort all rows for each portion.
+        sql = f"select id from {layout.by_id} where id between ? and ? and +consumer = ? and {where} order by id desc"
+        while last is not None:
+            found = await self._database.rows(f"{sql} limit ?", [first, last, *layout.values, *values, PORTION])
+            if found:
+                yield await self._database.write(partial(self._remove, ids=[row[0] for row in found]))
+            last = found[-1][0] - 1 if len(found) == PORTION else None
+
+    async def _remove(self, session: Session, ids: Sequence[int]) -> Portion:
+        dialect, removal = self._database.dialect, self._removal
+        among, values = self._layout.among(ids)
+        headers = "null" if removal.letter is None else "headers"
+        sql = f"select id, message_id, attempts, {headers} from {self._layout.by_id} where {among}"
+        if not removal.claimed:
+            sql += f" and (token is null or leased_until <= {await session.now():d})"
+        rows = [row for row in await session.rows(f"{sql} {dialect.skip_locked}", values) if removal.takes(row[1])]
+        if removal.letter is not None:
+            await self._bury(session, rows)
+        await delete_messages(session, dialect, [row[0] for row in rows])
+        message_ids = [row[1] for row in rows]
+        await self._windows.end(session, message_ids)
+        left = await session.rows(f"select message_id from {self._layout.by_id} where id in ({slots(ids)})", ids)
+        return Portion(message_ids, claimed=sum(removal.takes(row[0]) for row in left))
+
+    async def _bury(self, session: Session, rows: Sequence[Record]) -> None:
+        letters = []
+        for row_id, _, attempts, raw in rows:
+            original, error = header_column.readable(raw), header_column.last_error(raw)
+            headers = self._removal.letter_headers(self._subscription, original, attempts, error)
+            letters.append((row_id, header_column.encode(headers)))
+        groups = await self._queues.groups(session, self._subscription.dead_letter or "")
+        await self._queues.copy(session, groups, letters)

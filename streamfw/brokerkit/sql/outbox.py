@@ -1,0 +1,214 @@
+"""Tracked messages and the relays of outboxes, in their tables."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from streamfw.brokerkit import header_column
+from streamfw.contracts.store.relays import HeldRows, KnownRelay, RelayRegistry
+from streamfw.contracts.store.tracked import TRACKED, StoreTransaction, TrackedMessages
+from streamfw.errors import BrokerRefused
+from streamfw.message import Message, Outgoing
+
+from .database import SECOND, Database, Session, chunks, slots
+from .layout import delete_messages
+from .queues import Queues, text_mistake
+from .schema import as_key
+from .units import SqlUnit
+
+__all__ = ["SqlRelays", "SqlTracked"]
+
+
+class SqlTracked(TrackedMessages):
+    """See `TrackedMessages`."""
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+
+    async def _add(self, session: Session, broker: str, messages: Sequence[Outgoing], again: float) -> None:
+        now, rows = await session.now(), []
+        for one in sorted(messages, key=lambda one: one.message_id):
+            if mistake := text_mistake(f"{one.message_id}{one.key or ''}{''.join(one.headers)}"):
+                raise BrokerRefused(mistake)
+            keys = as_key(one.message_id), as_key(one.headers.get(TRACKED, "1"))
+            content = one.message_id, one.key, header_column.encode(one.headers), one.body
+            rows.append((*keys, broker, now + int(again * SECOND), now, *content))
+        sql = "insert into streamfw_tracked values (?, ?, ?, ?, ?, ?, ?, ?, ?) "
+        await session.many(sql + self._database.dialect.on_conflict(["id", "receipt"]), rows)
+
+    async def add(self, broker: str, messages: Sequence[Outgoing], again: float) -> None:
+        """See `TrackedMessages.add`."""
+        await self._database.write(lambda session: self._add(session, broker, messages, again))
+
+    async def add_in(self, unit: StoreTransaction, broker: str, messages: Sequence[Outgoing], again: float) -> None:
+        """See `TrackedMessages.add_in`."""
+        assert isinstance(unit, SqlUnit)
+        await unit.join()
+        await unit.open.run(lambda session: self._add(session, broker, messages, again))
+
+    async def acknowledge(self, receipts: Sequence[tuple[str, str]]) -> None:
+        """See `TrackedMessages.acknowledge`."""
+        sql, rows = "delete from streamfw_tracked where id = ? and receipt = ?", sorted(receipts)
+        await self._database.join(lambda session: session.many(sql, [list(map(as_key, one)) for one in rows]))
+
+    async def end(self, ids: Sequence[str]) -> None:
+        """See `TrackedMessages.end`."""
+        rows = [[as_key(one)] for one in sorted(ids)]
+        await self._database.write(lambda session: session.many("delete from streamfw_tracked where id = ?", rows))
+
+    async def overdue(self) -> Sequence[tuple[str, float]]:
+        """See `TrackedMessages.overdue`."""
+
+        async def work(session: Session) -> list[tuple[str, float]]:
+            now, sql = await session.now(), "select broker, min(due) from streamfw_tracked group by broker"
+            return [(broker, (now - due) / SECOND) for broker, due in await session.rows(sql) if due <= now]
+
+        return await self._database.read(work)
+
+    async def due(self, broker: str, again: float, limit: int) -> Sequence[Message]:
+        """See `TrackedMessages.due`."""
+
+        async def work(session: Session) -> list[Message]:
+            now = await session.now()
+            sql = "select created, id, receipt, message_id, message_key, headers, body from streamfw_tracked "
+            sql += f"where broker = ? and due <= ? order by due limit ? {self._database.dialect.skip_locked}"
+            rows = sorted(await session.rows(sql, [broker, now, limit]), key=lambda row: tuple(row[:3]))
+            later = [(now + int(again * SECOND), *row[1:3]) for row in rows]
+            await session.many("update streamfw_tracked set due = ? where id = ? and receipt = ?", later)
+            return [
+                Message(
+                    name=broker, body=body, message_id=message_id, key=key, timestamp=created / SECOND,
+                    raw_headers=header_column.readable(headers),
+                )
+                for created, _, _, message_id, key, headers, body in rows
+            ]  # fmt: skip
+
+        return await self._database.write(work)
+
+    async def waiting(self) -> tuple[int, float]:
+        """See `TrackedMessages.waiting`."""
+
+        async def work(session: Session) -> tuple[int, float]:
+            ((count, oldest),) = await session.rows("select count(*), min(created) from streamfw_tracked")
+            return count, (await session.now() - oldest) / SECOND if count else 0.0
+
+        return await self._database.read(work)
+
+
+class SqlRelays(RelayRegistry, HeldRows):
+    """See `RelayRegistry` and `HeldRows`."""
+
+    def __init__(self, database: Database, queues: Queues) -> None:
+        self._database, self._queues = database, queues
+        self._consumer: int | None = None
+
+    async def announce(self, queue: str, relay: KnownRelay, seconds: float) -> None:
+        """See `RelayRegistry.announce`. The group is committed first, so every transaction after `since` sees it."""
+        if self._consumer is None:
+            self._consumer = await self._database.write(lambda s: self._queues.register(s, queue, relay.group))
+        key = as_key("\0".join([queue, relay.app, relay.target, relay.group]))
+
+        async def work(session: Session) -> None:
+            now = await session.now()
+            known = await session.rows(
+                "select since from streamfw_relay where id = ? and consumer = ?", [key, self._consumer]
+            )
+            sql = "insert into streamfw_relay values (?, ?, ?, ?, ?, ?) "
+            sql += self._database.dialect.on_conflict(["id"], ["relay", "consumer", "since", "alive_until"])
+            times = known[0][0] if known else now, now + int(seconds * SECOND)
+            await session.run(sql, [key, queue, msgspec.json.encode(relay), self._consumer, *times])
+
+        await self._database.write(work)
+
+    async def look(self, queue: str) -> tuple[Sequence[KnownRelay], Sequence[str]]:
+        """See `RelayRegistry.look`."""
+
+        async def work(session: Session) -> tuple[list[KnownRelay], list[str]]:
+            now, groups, relays = await session.now(), await self._queues.groups(session, queue, create=False), []
+            sql = "select relay, consumer, since, alive_until from streamfw_relay where queue = ? order by 4 desc"
+            for raw, consumer, since, until in await session.rows(sql, [queue]):
+                relay = msgspec.json.decode(raw, type=KnownRelay)
+                began = since / SECOND if groups.get(relay.group) == consumer else None
+                relays.append(msgspec.structs.replace(relay, since=began, alive=until > now))
+            sql = "select distinct queue from streamfw_consumer c where queue > ? and queue < ? "
+            sql += "and exists (select 1 from streamfw_message m where m.consumer = c.id)"
+            return relays, [row[0] for row in await session.rows(sql, [f"{queue}.to-", f"{queue}.to."])]
+
+        return await self._database.read(work)
+
+    async def find(self, queues: Sequence[str], keys: Sequence[str]) -> Sequence[tuple[str, str]]:
+        """See `RelayRegistry.find`."""
+        found: dict[str, str] = {}
+        for queue in queues:
+            for some in chunks(keys):
+                sql = "select distinct message_key from streamfw_message m join streamfw_consumer c "
+                sql += f"on c.id = m.consumer where c.queue = ? and m.due is null and message_key in ({slots(some)})"
+                found = {row[0]: queue for row in await self._database.rows(sql, [queue, *some])} | found
+        return list(found.items())
+
+    async def move(self, source: str, destination: str) -> int:
+        """See `RelayRegistry.move`."""
+
+        async def work(session: Session) -> int:
+            consumers = list((await self._queues.groups(session, source)).values())
+            sql = (
+                f"select id, headers, token, leased_until from streamfw_message where consumer in ({slots(consumers)})"
+            )
+            rows = await session.rows(f"{sql} order by id {self._database.dialect.lock}", consumers)
+            now = await session.now()
+            if any(token is not None and until > now for _, _, token, until in rows):
+                return 0
+            groups = await self._queues.groups(session, destination)
+            await self._queues.copy(session, groups, [(row[0], row[1]) for row in rows], anew=False)
+            await delete_messages(session, self._database.dialect, [row[0] for row in rows])
+            return len(rows)
+
+        moved = await self._database.write(work)
+        self._queues.on_stored([destination])
+        return moved
+
+    def held(self) -> HeldRows:
+        """See `RelayRegistry.held`."""
+        return self
+
+    async def listed(self, targets: Sequence[str]) -> Sequence[tuple[int, str, str | None]]:
+        """See `HeldRows.listed`."""
+        sql = "select m.id, c.queue, message_key from streamfw_message m join streamfw_consumer c "
+        ranges = " or ".join(["(c.queue > ? and c.queue < ?)"] * len(targets))
+        bounds = [f"{target}{end}" for target in targets for end in "./"]
+        rows = await self._database.rows(f"{sql}on c.id = m.consumer where {ranges} order by m.id", bounds)
+        return [(row[0], row[1], row[2]) for row in rows]
+
+    async def read(self, ids: Sequence[int]) -> Mapping[int, Message]:
+        """See `HeldRows.read`."""
+        found: dict[int, Message] = {}
+        for some in chunks(ids):
+            sql = "select id, created, message_id, message_key, headers, body from streamfw_message "
+            rows = await self._database.rows(f"{sql} where id in ({slots(some)})", some)
+            for row_id, created, message_id, key, headers, body in rows:
+                found[row_id] = Message(
+                    name="", body=body, message_id=message_id, key=key, timestamp=created / SECOND,
+                    raw_headers=header_column.readable(headers),
+                )  # fmt: skip
+        return found
+
+    async def remove(self, ids: Sequence[int]) -> None:
+        """See `HeldRows.remove`."""
+        await self._database.write(lambda session: delete_messages(session, self._database.dialect, ids))
+
+    async def take_turn(self, name: str, token: int, seconds: float) -> bool:
+        """See `HeldRows.take_turn`. A turn is a row among the relays, with its token as the consumer."""
+        key, dialect = as_key(name), self._database.dialect
+
+        async def work(session: Session) -> bool:
+            now = await session.now()
+            sql = "insert into streamfw_relay values (?, ?, ?, 0, 0, 0) "
+            await session.run(sql + dialect.on_conflict(["id"], ["since"]), [key, name, b""])  # locks the row
+            sql = "update streamfw_relay set consumer = ?, alive_until = ? where id = ? and (consumer = ? "
+            await session.run(f"{sql} or alive_until <= ?)", [token, now + int(seconds * SECOND), key, token, now])
+            ((owner,),) = await session.rows("select consumer from streamfw_relay where id = ?", [key])
+            return bool(owner == token)
+
+        return await self._database.write(work)

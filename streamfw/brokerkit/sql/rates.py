@@ -1,0 +1,49 @@
+"""The rates of limits, in their table. `uses` has pairs of a count and the time until which it counts."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from streamfw.contracts.limits import RateClaim, RateGrant
+
+from .database import SECOND, Database, Session
+from .schema import as_key
+
+__all__ = ["SqlRates"]
+
+_USES = msgspec.json.Decoder(list[tuple[int, int]])
+
+
+class SqlRates:
+    """See `Rates`."""
+
+    def __init__(self, database: Database) -> None:
+        self._database, self._dialect = database, database.dialect
+
+    async def reserve(self, scope: str, member: str, claims: Sequence[RateClaim]) -> Sequence[RateGrant]:
+        """See `Rates.reserve`."""
+
+        async def work(session: Session) -> list[RateGrant]:
+            await self._dialect.take_turn(session, scope)
+            now = await session.now()
+            grants = [await self._grant(session, as_key(member), claim, now) for claim in claims]
+            sql = f"select name, member_id from streamfw_rate where expires < ? limit ? {self._dialect.skip_locked}"
+            old = await session.rows(sql, [now, 100 + len(claims)])
+            await session.many("delete from streamfw_rate where name = ? and member_id = ?", old)
+            return grants
+
+        return await self._database.write(work)
+
+    async def _grant(self, session: Session, member: bytes, claim: RateClaim, now: int) -> RateGrant:
+        keys = [as_key(claim.name), member]
+        rows = await session.rows("select uses from streamfw_rate where name = ? and member_id <> ?", keys)
+        others = [(count, until) for (raw,) in rows for count, until in _USES.decode(raw) if until > now]
+        granted = max(0, min(claim.wanted, claim.room - sum(count for count, _ in others)))
+        pairs = [*zip(claim.counts, claim.seconds, strict=True), (granted, claim.lasts)]
+        uses = [(count, now + int(seconds * SECOND)) for count, seconds in pairs if count]
+        sql = "insert into streamfw_rate values (?, ?, ?, ?) "
+        sql += self._dialect.on_conflict(["name", "member_id"], ["uses", "expires"])
+        await session.run(sql, [*keys, msgspec.json.encode(uses), max([until for _, until in uses], default=now)])
+        return RateGrant(granted, min([until - now for _, until in others], default=0) / SECOND)

@@ -1,0 +1,1 @@
+"""What the SQL stores share about the transactions of handlers and callers."""

@@ -1,0 +1,132 @@
+"""The link from a worker process to its supervisor, from the worker's side.
+
+Theory of operation
+    The supervisor and each worker share a socket pair, with a line of JSON per message:
+
+        worker      {"running": 60.0}               once, when its app runs: seconds that it may need to end
+        supervisor  {"id": 1, "ask": "report"}      also "pause" and "resume", with a subscriber
+        worker      {"id": 1, "report": ..}         or "error"
+
+    After the first line, the worker's death is a crash and not a failed start. When the supervisor shuts down its end,
+    the worker drains. The kernel does the same if the supervisor dies, so no worker outlives it.
+
+    The request to drain is not a signal, because a service manager such as systemd may signal all processes of a
+    service. Then the supervisor's signal would be the second one, which ends a process at once. So in a worker, any
+    number of signals and the end of the lifeline are one request. Only the supervisor ends it at once, with SIGKILL. A
+    worker ignores SIGHUP, which belongs to the supervisor.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import socket
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import TYPE_CHECKING, Literal
+
+import msgspec
+
+from streamfw.app.deadline import GRACE
+from streamfw.observe.http.reports import Report, report_of
+
+if TYPE_CHECKING:
+    from streamfw.app import App
+
+__all__ = ["GRACE", "FromWorker", "Lifeline", "ToWorker"]
+
+logger = logging.getLogger("streamfw")
+
+
+class ToWorker(msgspec.Struct, omit_defaults=True):
+    """A request to a worker."""
+
+    id: int
+    ask: Literal["report", "pause", "resume"]
+    subscriber: str = ""
+
+
+class FromWorker(msgspec.Struct, omit_defaults=True):
+    """The answer to the request `id`, or the news that the app runs. `unknown`: there is no such subscriber."""
+
+    id: int = 0
+    running: float | None = None
+    report: Report | None = None
+    error: str | None = None
+    unknown: bool = False
+
+
+class Lifeline:
+    """Reads from file descriptor `fd` in a thread, so that a blocked event loop hides neither a request nor the end."""
+
+    def __init__(self, fd: int) -> None:
+        os.set_inheritable(fd, False)
+        self._socket = socket.socket(fileno=fd)
+        self._lock = threading.Lock()
+        self._sending = threading.Lock()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._stop: Callable[[str], None] = _nothing
+        self.app: App | None = None
+        self.drain_timeout = 0.0
+        # A handler, not SIG_IGN, which child processes would inherit.
+        signal.signal(signal.SIGHUP, lambda number, frame: None)
+        threading.Thread(target=self._watch, name="streamfw-lifeline", daemon=True).start()
+
+    def attach(self, loop: asyncio.AbstractEventLoop, stop: Callable[[str], None]) -> None:
+        """See `streamfw.app.process.Tie`."""
+        with self._lock:
+            self._loop, self._stop = loop, stop
+
+    def started(self) -> None:
+        """Report that the app runs, and how long a drain may take."""
+        self._send(FromWorker(running=self.drain_timeout + GRACE))
+
+    def ended(self) -> None:
+        """Stop watching, because the process ends."""
+        with self._lock:
+            self._stop = _nothing
+
+    def _send(self, message: FromWorker) -> None:
+        with self._sending:
+            try:
+                self._socket.sendall(msgspec.json.encode(message) + b"\n")
+            except OSError:
+                pass  # the supervisor is gone, which the watch notices too
+
+    def _watch(self) -> None:
+        try:
+            with self._socket.makefile("rb") as lines:
+                for line in lines:
+                    self._answer(msgspec.json.decode(line, type=ToWorker))
+        except OSError:
+            pass
+        with self._lock:
+            if self._loop is None:
+                os._exit(0)  # still importing, so there is nothing to drain
+            self._stop("the supervisor asks for it")
+
+    def _answer(self, request: ToWorker) -> None:
+        if self.app is None or self._loop is None:
+            self._send(FromWorker(request.id, error="the app does not run yet"))
+        elif request.ask == "report":
+            try:
+                self._send(FromWorker(request.id, report=report_of(self.app, self._loop)))
+            except Exception as error:  # for example of a collector in the global registry
+                logger.warning("a report for the supervisor: %r", error)
+                self._send(FromWorker(request.id, error=f"{type(error).__name__}: {error}"))
+        else:
+            change = self.app.pause if request.ask == "pause" else self.app.resume
+            changing = asyncio.run_coroutine_threadsafe(change(request.subscriber), self._loop)
+            changing.add_done_callback(lambda done: self._tell(request.id, done))
+
+    def _tell(self, request: int, done: Future[None]) -> None:
+        error = None if done.cancelled() else done.exception()
+        said = None if error is None else str(error) or repr(error)
+        self._send(FromWorker(request, error=said, unknown=isinstance(error, ValueError)))
+
+
+def _nothing(reason: str) -> None:
+    """Used while no app runs."""

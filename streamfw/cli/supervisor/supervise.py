@@ -1,0 +1,75 @@
+"""Runs an app in processes under a parent: `supervise` for a service, `reload` for development."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from pathlib import Path
+
+import msgspec
+
+from streamfw.observe.http.reports import Report
+from streamfw.observe.http.server import Processes, serving
+
+from .fleet import Fleet
+from .parent import heeding_signals
+
+__all__ = ["Port", "reload", "supervise"]
+
+
+class Port(msgspec.Struct):
+    """Where health and metrics of all processes are served; see `streamfw.observe.http`. No `address`: nowhere."""
+
+    address: str | None = None
+    token: str | None = None
+
+
+def supervise(command: Sequence[str], workers: int, port: Port) -> int:
+    """Run `command` in `workers` processes until a signal. Return the exit code: 0 after a drain, 1
+    if a worker could not start or did not drain. A second signal ends all at once, with 130."""
+
+    async def run() -> int:
+        fleet = Fleet(command, workers)
+        with heeding_signals(fleet), _serving(port, fleet):
+            return await fleet.run()
+
+    return asyncio.run(run())
+
+
+def reload(command: Sequence[str], workers: int, directories: Sequence[Path], config: Path, port: Port) -> int:
+    """Do the same, and replace the processes after each change of the source in `directories` or of the configuration
+    file. If they cannot start, wait for the next change.
+
+    Raises `CommandError` if the directories cannot be watched.
+    """
+    from .reload import Reloader
+
+    # A module that is saved twice within a second with the same size would be read from old byte code.
+    environ = {**os.environ, "PYTHONDONTWRITEBYTECODE": "1"}
+
+    async def run() -> int:
+        reloader = Reloader(lambda: Fleet(command, workers, environ), directories, config)
+        with heeding_signals(reloader), _serving(port, reloader):
+            return await reloader.run()
+
+    return asyncio.run(run())
+
+
+class _Remote:
+    """The workers of a parent, for the server's thread. Their parent has its own event loop."""
+
+    def __init__(self, processes: Processes) -> None:
+        self._processes, self._loop = processes, asyncio.get_running_loop()
+
+    async def reports(self) -> Mapping[str, Report]:
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(self._processes.reports(), self._loop))
+
+    async def set_paused(self, subscriber: str, paused: bool) -> None:
+        change = self._processes.set_paused(subscriber, paused)
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(change, self._loop))
+
+
+def _serving(port: Port, processes: Processes) -> AbstractContextManager[object]:
+    return nullcontext() if port.address is None else serving(port.address, _Remote(processes), port.token)

@@ -1,0 +1,276 @@
+"""Codecs convert bodies to values and back. Their decoders and encoders are created once, at build.
+
+A codec of your own is a class with a content type and two methods:
+
+    class TomlCodec:
+        content_type = "application/toml"
+
+        def decoder(self, annotation):
+            return lambda body: msgspec.toml.decode(body, type=annotation)
+
+        def encode(self, value):
+            return msgspec.toml.encode(value)
+
+    app = App(ship, codec=TomlCodec())
+"""
+
+from __future__ import annotations
+
+import re
+from codecs import BOM_UTF8
+from collections.abc import Callable, Collection, Sequence
+from typing import Any, Final, Protocol, runtime_checkable
+
+import msgspec
+
+from streamfw.errors import CodecUnavailable, DecodeError
+from streamfw.message import Tombstone
+
+from . import pydantic_bodies
+from .framing import framing_of
+
+__all__ = ["Codec", "JsonCodec", "KeyedDecoder", "MsgpackCodec", "RawCodec", "decoded", "undecoded", "without_bom"]
+
+
+@runtime_checkable
+class Codec(Protocol):
+    """Encodes and decodes bodies. `content_type` is None if the header would only repeat the default (JSON)."""
+
+    @property
+    def content_type(self) -> str | None:
+        """The ``content-type`` header of messages. A plain attribute is enough."""
+
+    def decoder(self, annotation: Any) -> Callable[[bytes], Any]:
+        """Return a function from a body to `annotation`. Raises `TypeError` at build if that is impossible. Errors of
+        the returned function become `DecodeError`, except `CodecUnavailable`."""
+
+    def encode(self, value: Any) -> bytes:
+        """Return the body for `value`. Raises `TypeError` or `ValueError` if it cannot be encoded."""
+
+
+class KeyedDecoder:
+    """A decoder that also gets the key of the message. A codec may return one from `Codec.decoder`."""
+
+    __slots__ = ("_decode",)
+
+    def __init__(self, decode: Callable[[bytes, str | None], Any]) -> None:
+        self._decode = decode
+
+    def __call__(self, body: bytes, key: str | None = None) -> Any:
+        return self._decode(body, key)
+
+
+def without_bom(error: Exception, decode: Callable[..., Any], body: Any, key: str | None = None) -> Any:
+    """Decode JSON again without its UTF-8 BOM, after `decode` has raised `error`. Raises `error` for any other body.
+
+    Looking only after a failure costs other bodies nothing.
+    """
+    if not (isinstance(body, bytes) and body.startswith(BOM_UTF8) and "JSON" in f"{type(error).__name__} {error}"):
+        raise error
+    return decode(body[3:], key) if isinstance(decode, KeyedDecoder) else decode(body[3:])
+
+
+def decoded(decode: Callable[..., Any], body: Any, key: str | None = None) -> Any:
+    """Return the value of a body, also of JSON with a BOM. Raises what `decode` raises."""
+    try:
+        return decode(body, key) if isinstance(decode, KeyedDecoder) else decode(body)
+    except Exception as error:
+        return without_bom(error, decode, body, key)
+
+
+def undecoded(error: Exception, body: Any) -> DecodeError | CodecUnavailable:
+    """Return the error for a body that does not fit the handler's annotation."""
+    if isinstance(error, CodecUnavailable):
+        return CodecUnavailable(str(error))
+    if isinstance(body, Tombstone):
+        return DecodeError("there is no body: it is a tombstone, and the handler's annotation has no None")
+    text = pydantic_bodies.complaint(error)
+    if framing := framing_of(body):
+        text = f"it seems to have the framing of {framing}, and needs a codec for that schema (docs/avro.md): {text}"
+    elif type(error) is msgspec.DecodeError and "MessagePack" not in text and bytes(body[:1]) not in b'{["':
+        text += '; text in JSON has quotes, "like this"; a parameter annotated as bytes takes the body as it is'
+    elif re.fullmatch(r"Expected `[\w| ]+`, got `object`", text):
+        text += "; the parameter takes the whole body, not one of its fields: annotate it with a class that has them"
+    return DecodeError(f"the body cannot be decoded: {text}"[:1024])
+
+
+class JsonCodec:
+    """JSON by msgspec: Structs, dataclasses, TypedDicts, and builtins. pydantic handles its own types: models anywhere
+    in an annotation, types such as `AwareDatetime`, and constraints such as ``Field(gt=0)``.
+
+    Models use their aliases in both directions. ``bytes`` stands for the unchanged body.
+    """
+
+    content_type: str | None = None
+
+    def decoder(self, annotation: Any) -> Callable[[bytes], Any]:
+        if annotation is bytes:
+            return bytes
+        found = pydantic_bodies.find(annotation)
+        if found is not None and not found.ours:
+            return pydantic_bodies.adapter(annotation).validate_json
+        return _decoder(msgspec.json.Decoder, annotation, found, "JSON")
+
+    def encode(self, value: Any) -> bytes:
+        return _json[value.__class__](value)
+
+
+class MsgpackCodec:
+    """MessagePack by msgspec. It takes the same types as `JsonCodec` and needs fewer bytes. Messages have a
+    ``content-type``.
+
+    ``bytes`` stands for the unchanged body. Bytes inside a value stay bytes. In JSON they must be text.
+    """
+
+    content_type: str | None = "application/msgpack"
+
+    def decoder(self, annotation: Any) -> Callable[[bytes], Any]:
+        if annotation is bytes:
+            return bytes
+        found = pydantic_bodies.find(annotation)
+        if found is not None and not found.ours:
+            decode, validate = msgspec.msgpack.Decoder().decode, pydantic_bodies.adapter(annotation).validate_python
+            # MessagePack has fewer types than Python, so a strict model could not have a UUID.
+            return lambda body: validate(decode(body), strict=False)
+        return _decoder(msgspec.msgpack.Decoder, annotation, found, "MessagePack")
+
+    def encode(self, value: Any) -> bytes:
+        return _msgpack[value.__class__](value)
+
+
+class RawCodec:
+    """Leaves bodies as bytes."""
+
+    content_type: str | None = "application/octet-stream"
+
+    def decoder(self, annotation: Any) -> Callable[[bytes], Any]:
+        if annotation not in (bytes, Any):
+            raise TypeError(f"a raw body is bytes, not {annotation!r}")
+        return bytes
+
+    def encode(self, value: Any) -> bytes:
+        if not isinstance(value, bytes | bytearray | memoryview):
+            raise TypeError(f"a raw body is bytes, not {type(value).__name__}")
+        return bytes(value)
+
+
+def _decoder(
+    make: Callable[..., Any], annotation: Any, found: pydantic_bodies.Found | None, form: str
+) -> Callable[[bytes], Any]:
+    """Return a decoder of msgspec. `found` are the parts that pydantic validates."""
+    decoder = make(annotation) if found is None else make(annotation, dec_hook=pydantic_bodies.validate_part(found))
+    _refuse_strangers(annotation, form, () if found is None else found.types)
+    decode: Callable[[bytes], Any] = decoder.decode
+    return decode
+
+
+def encoding_mistake(codec: Codec, kinds: Sequence[Any]) -> str | None:
+    """Return why this codec cannot encode values of these types, or None. Foreign codecs are not checked."""
+    if isinstance(codec, RawCodec):
+        kinds = [kind for kind in kinds if kind not in (Any, bytes, bytearray, memoryview, type(None))]
+        return f"a raw body is bytes, not {kinds[0]!r}" if kinds else None
+    if not isinstance(codec, JsonCodec | MsgpackCodec):
+        return None
+    for kind in kinds:
+        try:
+            if pydantic_bodies.find(kind) is None:
+                _refuse_strangers(kind, "JSON" if isinstance(codec, JsonCodec) else "MessagePack")
+        except TypeError as error:
+            return str(error)
+    return None
+
+
+def _refuse_strangers(annotation: Any, form: str, known: Collection[Any] = ()) -> None:
+    """Raise `TypeError` if `annotation` contains a type that no body can become. A hook creates those in `known`."""
+    if strangers := [kind for kind in _strangers(annotation) if kind not in known]:
+        names = ", ".join(getattr(kind, "__qualname__", repr(kind)) for kind in strangers)
+        raise TypeError(f"{form} has nothing that becomes {names}")
+
+
+def _strangers(annotation: Any) -> list[Any]:
+    """Return the types in `annotation` that msgspec leaves to a hook. Without a hook it would refuse every body, so the
+    build reports it. Usually a marker such as `State` is missing."""
+    from msgspec import inspect
+
+    found: list[Any] = []
+    ahead: list[Any] = [inspect.type_info(annotation)]
+    seen: set[int] = set()
+    while ahead:
+        info = ahead.pop()
+        if isinstance(info, inspect.CustomType):
+            found.append(info.cls)
+        if not isinstance(info, inspect.Type | inspect.Field) or id(info) in seen:
+            continue
+        seen.add(id(info))
+        for name in info.__struct_fields__:
+            value = getattr(info, name)
+            ahead.extend(value if isinstance(value, tuple) else (value,))
+    return found
+
+
+def _as_it_is(body: bytes) -> bytes:
+    return body
+
+
+class _Encoders(dict[type, Callable[[Any], bytes]]):
+    """The encoder per class, chosen for its first value."""
+
+    def __init__(self, encode: Callable[[Any], bytes], by_pydantic: Callable[[type], Callable[[Any], bytes]]) -> None:
+        self._encode, self._by_pydantic = encode, by_pydantic
+
+    def __missing__(self, kind: type) -> Callable[[Any], bytes]:
+        encode: Callable[[Any], bytes]
+        if issubclass(kind, bytes):
+            encode = bytes if kind is bytes else _as_it_is  # a tombstone is recognised by identity
+        elif (found := pydantic_bodies.find(kind)) is None or found.ours:
+            encode = self._encode
+        else:
+            encode = self._by_pydantic(kind)
+        if len(self) < _CLASSES:
+            self[kind] = encode
+        return encode
+
+
+_CLASSES: Final = 1000  # their encoders are kept; more means a class per message
+
+
+def _exact(text: str) -> str:
+    """Return a subclass of `str`, such as Django's ``SafeString``, as the text itself. msgspec refuses subclasses."""
+    return str.__str__(text)
+
+
+def _inside_json(value: Any) -> Any:
+    """Encode a value inside another one that msgspec does not know. It may be one of pydantic."""
+    if isinstance(value, str):
+        return _exact(value)
+    encode = _json[type(value)]
+    if encode is _encode_json:
+        raise TypeError(f"a {type(value).__name__} has no encoding")
+    return msgspec.Raw(encode(value))
+
+
+def _by_msgpack(kind: type) -> Callable[[Any], bytes]:
+    dump = pydantic_bodies.dump_python(kind)
+
+    def encode(value: Any) -> bytes:
+        builtins = dump(value)
+        try:
+            return _encode_msgpack(builtins)
+        except ValueError:
+            pydantic_bodies.refuse_secrets(builtins)  # with the field's name
+            raise
+
+    return encode
+
+
+def _inside_msgpack(value: Any) -> Any:
+    if isinstance(value, str):
+        return _exact(value)
+    kind = type(value)
+    return msgspec.Raw(_msgpack[kind](value)) if pydantic_bodies.has_fields(kind) else pydantic_bodies.plain(value)
+
+
+_encode_json = msgspec.json.Encoder(enc_hook=_inside_json).encode
+_encode_msgpack = msgspec.msgpack.Encoder(enc_hook=_inside_msgpack).encode
+_json = _Encoders(_encode_json, pydantic_bodies.dump_json)
+_msgpack = _Encoders(_encode_msgpack, _by_msgpack)

@@ -1,0 +1,200 @@
+"""The type that a handler gives to rows, for every source of changes.
+
+A source turns each column into a value that JSON has, or into the class that its field names. `RowType` builds the row
+from those, so that the log of Postgres and the events of Debezium give equal rows.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime as dt
+import json
+import types
+from collections.abc import Callable, Collection, Mapping
+from decimal import Decimal
+from functools import partial
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    NamedTuple,
+    NotRequired,
+    Required,
+    TypeAlias,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
+
+import msgspec
+
+from streamfw.change import Change
+
+from . import pydantic_bodies
+from .type_hints import without_none
+
+__all__ = ["ANY", "RowType", "Wanted", "decimal_of", "json_value", "number_value"]
+
+Wanted: TypeAlias = frozenset[type]
+"""The classes that a field and its elements may have. `list` stands for any sequence, and `dict` for any object."""
+ANY: Final[Wanted] = frozenset()
+
+
+class _Field(NamedTuple):
+    wanted: Wanted
+    required: bool = False
+
+
+class RowType:
+    """The rows in a handler's annotation: ``Order``, ``Change[Order]``, or either with ``| None``. Raises `TypeError`
+    if rows cannot have this type."""
+
+    def __init__(self, annotation: Any) -> None:
+        bare = _bare(annotation)
+        self.in_change = (get_origin(bare) or bare) is Change
+        row = without_none((get_args(bare) or (dict[str, Any],))[0] if self.in_change else annotation)
+        self.type = _bare(row)
+        self.fields, self._others = _fields(self.type)
+        found = pydantic_bodies.find(row)
+        self.by_pydantic = found is not None
+        self.build: Callable[[dict[str, Any]], Any]
+        if found is not None and not found.ours:
+            self.build = partial(pydantic_bodies.adapter(row).validate_python, strict=False)
+        else:
+            hook = None if found is None else pydantic_bodies.validate_part(found)
+            self.build = lambda values: msgspec.convert(values, row, strict=False, dec_hook=hook)
+
+    def wanted(self, column: str) -> Wanted | None:
+        """Return the classes for a column, or None if rows ignore it."""
+        field = self.fields.get(column)
+        return self._others if field is None else field.wanted
+
+
+def _bare(annotation: Any) -> Any:
+    """Return a type without None, metadata and aliases."""
+    annotation = without_none(annotation)
+    if get_origin(annotation) in (Annotated, Required, NotRequired):
+        return _bare(get_args(annotation)[0])
+    inner = getattr(annotation, "__supertype__", None) or getattr(annotation, "__value__", None)
+    return annotation if inner is None else _bare(inner)
+
+
+def _fields(row: Any) -> tuple[dict[str, _Field], Wanted | None]:
+    """Return the fields by column, and the classes for all other columns."""
+    kind = get_origin(row) or row
+    if pydantic_bodies.has_fields(kind):
+        return _model_fields(kind)
+    if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
+        msgspec.json.Decoder(row)  # validates the annotations
+        return {one.encode_name: _Field(_classes(one.type), one.required) for one in msgspec.structs.fields(row)}, None
+    if not _has_fields(kind):
+        return {}, _classes(get_args(row)[1]) if kind in (dict, Mapping) and get_args(row) else ANY
+    required = {one.name for one in getattr(_info(row), "fields", ()) if one.required}
+    return {name: _Field(_classes(hint), name in required) for name, hint in get_type_hints(kind).items()}, None
+
+
+def _info(row: Any) -> object:
+    from msgspec import inspect
+
+    return None if pydantic_bodies.find(row) else inspect.type_info(row)
+
+
+def _model_fields(model: Any) -> tuple[dict[str, _Field], Wanted | None]:
+    config = getattr(model, "model_config", None) or getattr(model, "__pydantic_config__", {})
+    by_name = config.get("populate_by_name") or config.get("validate_by_name")
+    # Such a model may take its fields from any column.
+    is_open = getattr(model, "__pydantic_root_model__", False) or any(
+        one.info.mode != "after" for one in model.__pydantic_decorators__.model_validators.values()
+    )
+    fields = {}
+    for name, field in (getattr(model, "model_fields", None) or model.__pydantic_fields__).items():
+        alias = field.validation_alias or name
+        choices = [*getattr(alias, "choices", [alias]), *([name] if by_name and alias != name else [])]
+        for choice in choices:
+            if isinstance(choice, str):
+                required = field.is_required() and len(choices) == 1 and not is_open
+                fields[choice] = _Field(_classes(field.annotation), required)
+            else:  # a path into a column
+                fields[choice.path[0]] = _Field(frozenset({dict}))
+    return fields, ANY if is_open or config.get("extra") == "allow" else None
+
+
+def _has_fields(kind: Any) -> bool:
+    marks = ("__struct_fields__", "__required_keys__", "__attrs_attrs__", "__pydantic_validator__")
+    return dataclasses.is_dataclass(kind) or any(hasattr(kind, mark) for mark in marks)
+
+
+def _classes(annotation: Any, depth: int = 0) -> Wanted:
+    bare = _bare(annotation)
+    kind = get_origin(bare) or bare
+    # An alias may contain itself.
+    inner = ANY.union(*(_classes(one, depth + 1) for one in get_args(bare))) if depth < 8 else ANY
+    if kind in (Union, types.UnionType):
+        return inner
+    if not isinstance(kind, type) or kind in (Any, object, types.NoneType, msgspec.UnsetType):
+        return ANY
+    if issubclass(kind, Mapping) or _has_fields(kind):
+        return frozenset({dict})
+    if issubclass(kind, Collection) and not issubclass(kind, str | bytes | bytearray):
+        return inner | {list}
+    if kind.__module__ == "pydantic.types" and kind.__name__.endswith(("Date", "Datetime")):  # such as PastDate
+        return frozenset({dt.date if kind.__name__.endswith("Date") else dt.datetime})
+    return frozenset({kind})
+
+
+def decimal_of(text: str) -> Decimal:
+    """Return a number that Postgres can have. Raises `ValueError`, because the digits of others may fill the memory."""
+    try:
+        if -16_384 < (number := Decimal(text)).adjusted() < 131_072:
+            return number
+    except ArithmeticError:
+        pass
+    raise ValueError(f"{text!r:.40} is no number in the range of Postgres")
+
+
+def number_value(text: str, wanted: Wanted) -> str | int:
+    """Return a decimal number for a field. msgspec would make an `int` by way of a `float`, which rounds."""
+    if int not in wanted or str in wanted or Decimal in wanted:
+        return text
+    number = decimal_of(text)
+    if number.is_finite() and number == number.to_integral_value():
+        return int(number)
+    if float in wanted:
+        return text
+    raise ValueError(f"{text:.40} is no integer: make the field a Decimal")
+
+
+def json_value(text: str | bytes, wanted: Wanted = ANY) -> Any:
+    """Return the value of a JSON column. A number that a `float` would round is a `Decimal`. A `str` field gets the
+    JSON itself, unless that is a string or null. Raises `ValueError`."""
+    try:
+        try:
+            value = _decode(text)
+        except msgspec.DecodeError:  # Postgres allows half a surrogate pair, and integers of any length
+            value = json.loads(text, parse_float=_fraction, parse_int=_integer)
+    except RecursionError:
+        if wanted != {str}:
+            raise ValueError("its JSON is nested too deeply for Python") from None
+        value = []
+    except ArithmeticError:
+        raise ValueError("its JSON has a number with an exponent of more than 18 digits") from None
+    if len(wanted) == 1 and str in wanted and not isinstance(value, str | None):
+        return text if isinstance(text, str) else text.decode()
+    return value
+
+
+def _fraction(text: str) -> float | Decimal:
+    value = float(text)
+    shortest = repr(value)
+    return value if shortest == text or Decimal(shortest) == Decimal(text) else Decimal(text)
+
+
+def _integer(text: str) -> int | Decimal:
+    try:
+        return int(text)
+    except ValueError:  # Python refuses to read or print so many digits
+        return Decimal(text)
+
+
+_decode: Final = msgspec.json.Decoder(float_hook=_fraction).decode

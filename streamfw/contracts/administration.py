@@ -1,0 +1,316 @@
+"""What a broker tells about its queues, for the command line and for programs: their status and their dead letters."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Mapping, Sequence
+from datetime import datetime
+from typing import ClassVar, Final
+
+import msgspec
+
+from streamfw.message import Headers, Message, Outgoing, dead_letter_headers
+from streamfw.outcome import DeadLetter
+
+from .optional import Contract
+from .subscription import Subscription
+
+__all__ = [
+    "PORTION",
+    "Administration",
+    "DeadLetters",
+    "Detail",
+    "Details",
+    "Discarding",
+    "Finished",
+    "LogStatus",
+    "MessageHistory",
+    "Pausing",
+    "Portion",
+    "QueueStatus",
+    "Removal",
+    "Retrying",
+    "RetryingMessage",
+]
+
+
+class LogStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The position of a group in the log of a database, which does not count messages.
+
+    - `behind`: bytes of the log that the group has not confirmed, also those of other tables. None: it has no position.
+    - `unreplayed`: how many of them have not reached the standby that the group reads.
+    - `obstacle`: why that standby does not catch up.
+    - `fault`: why nothing can be read. `gap`: why changes may be missed, until an operator accepts that.
+    """
+
+    behind: int | None = None
+    unreplayed: int = 0
+    fault: str = ""
+    gap: str = ""
+    obstacle: str = ""
+
+
+class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The messages of one name for one group. None: the broker does not know.
+
+    - `group`: empty for messages that wait for the first group of this name. Dead letters usually do.
+    - `waiting`: messages that are due, also behind a held key. `delayed`: those whose delay or pause has not ended.
+    - `in_work`: messages that consumers have taken and not settled.
+    - `oldest`: seconds since the oldest waiting message was published. 0: nothing waits.
+    - `consumers`: open subscriptions, usually one per process and subscriber.
+    - `unread`: seconds since a consumer was last there, to the minute.
+    - `paused`: whether no process handles its messages, until somebody resumes it.
+    - `log`: for a group that reads the log of a database.
+    """
+
+    name: str
+    group: str
+    waiting: int | None = None
+    delayed: int | None = None
+    in_work: int | None = None
+    oldest: float | None = None
+    consumers: int | None = None
+    unread: float | None = None
+    paused: bool = False
+    log: LogStatus | None = None
+
+
+class DeadLetters(ABC):
+    """The dead letters at one name, for the command line and for programs."""
+
+    @abstractmethod
+    async def list(self, limit: int = 100) -> Sequence[Message]:
+        """Return the oldest `limit` letters, with error and origin in their headers. They stay where they are."""
+
+    @abstractmethod
+    async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
+        """Put these letters (None: all) back to where they came from. Only the group that failed gets them, with
+        attempts at zero. Return their number. Letters with the same message id are told apart.
+
+        Raises `NotPutBack` if some letters cannot be returned to their group alone. The others were put back.
+        """
+
+    @abstractmethod
+    async def purge(self, message_ids: Sequence[str] | None = None) -> int:
+        """Discard these letters (None: all). Return their number."""
+
+
+class Administration(Contract):
+    """For a connection: what the commands ``status``, ``peek``, ``dlq`` and ``forget`` need."""
+
+    peek_delivers: ClassVar[bool] = False
+    """Whether `peek` may count as a delivery, so that repeating it turns waiting messages into dead letters."""
+
+    @abstractmethod
+    async def queues(self, subscriptions: Sequence[Subscription] = ()) -> Sequence[QueueStatus]:
+        """Return the status of every queue: each name with each of its groups, and with an empty group what waits for
+        the first one.
+
+        A server that does not list its queues returns those of `subscriptions` and of their dead letters, if they
+        exist. Without any, it raises `Unsupported`. Reads much on a busy server, so do not call it often.
+        """
+
+    async def count_delayed(self, subscription: Subscription) -> int | None:
+        """Return a group's delayed messages and retries, if `queues` leaves them out because counting them is slow."""
+        return None
+
+    def allow_estimates(self) -> None:
+        """Let later calls of `queues` on this connection estimate `in_work` and `oldest` of long queues, if that is
+        cheaper. The dashboard does this, because it asks often."""
+
+    @abstractmethod
+    async def peek(self, subscription: Subscription, limit: int = 100) -> Sequence[Message]:
+        """Return the oldest `limit` messages that wait for a group, and leave them there. An empty group: those that
+        wait for the first one. Nothing, if there is no such queue."""
+
+    @abstractmethod
+    async def dead_letters(self, name: str) -> DeadLetters:
+        """Return the dead letters at `name`, for example ``orders.dead``."""
+
+    @abstractmethod
+    async def withdraw(self, name: str, group: str) -> int:
+        """Remove a group with its waiting messages. Return their number.
+
+        After the last group of a name is removed, new messages are kept for the next group, as before the first one. A
+        reply inbox (`REPLY_PREFIX`) is removed completely.
+        """
+
+
+class RetryingMessage(Message, gc=False, kw_only=True):
+    """A message that waits for its next `attempt`, until `due` (seconds since 1970). `error` is its last one, or empty.
+    `holds_key`: the later messages of its key wait too."""
+
+    error: str = ""
+    due: float = 0.0
+    holds_key: bool = False
+
+
+class Retrying(Contract):
+    """For a connection: lists the messages that wait for a retry, and ends their pauses."""
+
+    @abstractmethod
+    async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
+        """Return up to `limit` waiting retries of a group, and leave them there."""
+
+    @abstractmethod
+    async def retry_now(self, subscription: Subscription, message_ids: Sequence[str]) -> int:
+        """Make these retries due, and return their number. Retries that wait in a process are left out."""
+
+
+PORTION: Final = 1000
+"""The most messages that one step of a removal takes, so that it holds up nothing else."""
+
+
+class Removal(msgspec.Struct, frozen=True, kw_only=True):
+    """The messages of one group that an operator removes.
+
+    - `message_id`: only those with this id. None: all that exist when the removal begins.
+    - `prefix`: only those whose ids begin with this text. Only a broker that can be an app's store gets one.
+    - `letter`: they become dead letters with this outcome, at `Subscription.dead_letter`. Only with a `message_id`.
+    - `claimed`: also those that a worker has by a lease. Only with a `message_id`.
+    - `needs_ids`: if False, a broker may count messages instead of reading their ids.
+    """
+
+    message_id: str | None = None
+    prefix: str = ""
+    letter: DeadLetter | None = None
+    claimed: bool = False
+    needs_ids: bool = True
+
+    @property
+    def step(self) -> str:
+        """What the operator does, as in "Kafka cannot ..."."""
+        if self.message_id is None:
+            return "purge a queue"
+        return "discard one message" if self.letter is None else "make one message a dead letter"
+
+    def takes(self, message_id: str) -> bool:
+        """Return whether the message with this id is meant."""
+        return self.message_id in (None, message_id) and message_id.startswith(self.prefix)
+
+    def outcome(self, last_error: str) -> DeadLetter:
+        """Return the `letter` for a message with this last error, which may be empty."""
+        assert self.letter is not None
+        reason = self.letter.reason
+        if last_error:
+            reason += f"; its last error: {last_error}"
+        outcome = type(self.letter)(reason)
+        outcome.details = self.letter.details
+        return outcome
+
+    def letter_headers(
+        self,
+        subscription: Subscription,
+        original: Headers,
+        attempts: int,
+        last_error: str,
+        place: Mapping[str, str] | None = None,
+    ) -> Headers:
+        """Return the headers of the dead letter of a message with so many `attempts`. `place`: its place in a log."""
+        outcome = self.outcome(last_error)
+        origin = subscription.name, subscription.group, attempts
+        return dead_letter_headers(original, outcome.reason, outcome.error_type, *origin, place, outcome.details)
+
+    def letter_of(
+        self,
+        subscription: Subscription,
+        message: Message,
+        attempts: int,
+        last_error: str = "",
+        place: Mapping[str, str] | None = None,
+    ) -> Outgoing:
+        """Return the whole dead letter, for a broker that publishes it before it removes the message."""
+        headers = self.letter_headers(subscription, message.headers, attempts, last_error, place)
+        return Outgoing(
+            name=subscription.dead_letter or "", body=message.body, message_id=message.message_id, key=message.key,
+            headers=headers, stored=True,
+        )  # fmt: skip
+
+
+class Portion(msgspec.Struct, frozen=True):
+    """One finished step of a removal.
+
+    - `message_ids`: the removed messages. `unread`: the number of further ones, whose ids were not read.
+    - `claimed`: messages that stay, because a worker has them.
+    - `note`: sentences for the operator about other messages that stay.
+    """
+
+    message_ids: Sequence[str] = ()
+    unread: int = 0
+    claimed: int = 0
+    note: str = ""
+
+
+class Discarding(Contract):
+    """For a connection: removes messages of one group, which stays subscribed. Call `streamfw.discarding`, which has
+    the rules for jobs, the outbox and the store."""
+
+    def removal_refusal(self, subscription: Subscription, removal: Removal) -> str | None:
+        """Return why such a removal is impossible, and what to do instead, if that is known without I/O."""
+        return None
+
+    @abstractmethod
+    def remove(self, subscription: Subscription, removal: Removal) -> AsyncIterator[Portion]:
+        """Remove the messages that no worker has, and yield each portion after it is gone. Other groups keep their
+        copies. Yield nothing if there is no such queue.
+
+        A removed message frees its unique key, including the window, and the order key that it holds. Remove the newest
+        first, so that no worker gets a message that waited behind such a key. Raises `Unsupported` before any change.
+        """
+
+
+class Pausing(Contract):
+    """For a connection: pauses a queue on the server, for all processes."""
+
+    @abstractmethod
+    async def pause(self, name: str, group: str | None = None) -> Sequence[str]:
+        """Pause a group of a queue, or all groups, until `resume`. Return the paused groups."""
+
+    @abstractmethod
+    async def resume(self, name: str, group: str | None = None) -> Sequence[str]:
+        """Let paused groups continue. Return their names."""
+
+
+class Finished(msgspec.Struct, frozen=True):
+    """A finished message.
+
+    - `outcome`: done, dropped or dead letter. `attempt`: the last one. `worker`: the process that handled it.
+    """
+
+    queue: str
+    group: str
+    message_id: str
+    key: str | None
+    outcome: str
+    attempt: int
+    worker: str
+    published_at: datetime
+    finished_at: datetime
+
+
+class MessageHistory(Contract):
+    """For a connection: remembers finished messages."""
+
+    @abstractmethod
+    async def history(
+        self, name: str, *, message_id: str | None = None, key: str | None = None, limit: int = 100
+    ) -> Sequence[Finished]:
+        """Return the finished messages of a queue, the latest first. Nothing, if the queue keeps no history."""
+
+
+class Detail(msgspec.Struct, frozen=True, kw_only=True):
+    """A table about one kind of broker. A cell that is None is unknown. `problems`: what is wrong in it, as pairs of a
+    heading and a reason."""
+
+    title: str
+    columns: Sequence[str]
+    rows: Sequence[Sequence[str | int | None]]
+    problems: Sequence[tuple[str, str]] = ()
+
+
+class Details(Contract):
+    """For a connection: further tables for the dashboard, such as the lag of each partition."""
+
+    @abstractmethod
+    async def details(self, subscriptions: Sequence[Subscription] = ()) -> Sequence[Detail]:
+        """Return the tables that concern these subscriptions. Without any, those of the whole server."""

@@ -1,0 +1,180 @@
+"""`Limit`, and what brokers and stores supply for limits. `streamfw.features.limits` has the rules."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Sequence
+from typing import Literal, Protocol, TypeAlias
+
+import msgspec
+
+from .optional import Contract
+
+__all__ = [
+    "Limit",
+    "LimitKind",
+    "PermitClaim",
+    "PermitGrant",
+    "PermitStore",
+    "Permits",
+    "RateClaim",
+    "RateGrant",
+    "RateStore",
+    "Rates",
+    "StoredPermits",
+    "limits_of",
+]
+
+LimitKind: TypeAlias = Literal["group", "key"]
+
+
+class Limit(msgspec.Struct, frozen=True, repr_omit_defaults=True):
+    """At most `count` handlers of a subscriber run at the same time, over all processes of its group. With `per`, at
+    most `count` begin in any `per` seconds. A batch counts as one.
+
+    - `by`: with ``"key"``, the limit holds for each key by itself. Messages without a key have no limit then.
+    - `each_process`: the limit holds for each process by itself. Every broker can do that.
+    - `store`: the database that remembers a rate over restarts (default: the subscriber's own, or the app's `store`).
+    - `shared`: whether the subscribers and schedules that are given this object count together (default: only those
+      of one function).
+    """
+
+    count: int
+    per: float | None = None
+    by: Literal["key"] | None = None
+    each_process: bool = False
+    store: str | None = None
+    shared: bool | None = None
+
+    def __post_init__(self) -> None:
+        numbers = isinstance(self.count, int | float) and isinstance(self.per, int | float | None)
+        if not numbers or not self.count >= 1 or (self.per is not None and not 0 < self.per < 10**9):
+            raise ValueError(f"{self!r}: a count of at least 1, and more than 0 seconds, are needed")
+        if self.per is not None and not isinstance(self.count, int):
+            raise ValueError(f"{self!r}: a rate needs a whole count, such as Limit(3, per=2) for 1.5 a second")
+        if self.by not in ("key", None):
+            raise ValueError(
+                f"{self!r}: by='key' or None is needed; publish with key= to say what a message counts for"
+            )
+        if self.store is not None and not self.is_shared_rate:
+            raise ValueError(f"{self!r}: store= is for a rate over all processes: give per=, and no each_process=")
+
+    def __str__(self) -> str:
+        what = "at the same time" if self.per is None else f"begin in {self.per:g} s"
+        where = "in each process" if self.each_process else "over all processes"
+        return f"at most {self.count} {what}{' per key' if self.by else ''}, {where}"
+
+    @property
+    def is_shared_rate(self) -> bool:
+        """True for a rate over all processes, which needs a store to outlive them."""
+        return self.per is not None and not self.each_process
+
+    @property
+    def kind(self) -> LimitKind | None:
+        """What the broker has to provide: a limit for the whole group, or one process per key. None: nothing."""
+        return None if self.each_process else "group" if self.by is None else "key"
+
+
+class Permits(Protocol):
+    """The limits of a subscriber that hold over all processes of its group. Its source divides them.
+
+    - `total`: how many permits the group has. None: only keys are limited.
+    - `by_key`: all messages of a key must go to one process.
+    """
+
+    total: int | None
+    by_key: bool
+
+    @property
+    def in_use(self) -> int:
+        """How many permits this process needs at the moment."""
+
+    def allow(self, count: int) -> None:
+        """Give this process `count` permits. Without a call, it has all of them."""
+
+
+class RateClaim(msgspec.Struct, frozen=True, kw_only=True):
+    """A process asks for `wanted` more begins of the rate `name`, which then count for `lasts` seconds.
+
+    Of its earlier begins, ``counts[i]`` count for another ``seconds[i]``. They leave `room` of the rate.
+    """
+
+    name: str
+    room: int
+    wanted: int
+    lasts: float
+    counts: list[int]
+    seconds: list[float]
+
+
+class RateGrant(msgspec.Struct, frozen=True):
+    """`count` handlers may begin. In `pause` seconds, the first begin of another process stops counting."""
+
+    count: int
+    pause: float
+
+
+class Rates(Protocol):
+    """Stores the begins of handlers, for each rate and process."""
+
+    async def reserve(self, scope: str, member: str, claims: Sequence[RateClaim]) -> Sequence[RateGrant]:
+        """Grant each claim what the other members leave of its room, and replace this member's entry with the claim's
+        earlier begins and the grant. Calls with one `scope` take effect one after another. Raises `BrokerError`."""
+
+
+def limits_of(given: Limit | Sequence[Limit] | None) -> tuple[Limit, ...]:
+    """Return the limits of an option, which may be one, several or None."""
+    if given is None:
+        return ()
+    return (given,) if isinstance(given, Limit) else tuple(given)
+
+
+class RateStore(Contract):
+    """For a connection: remembers the rates of limits over restarts."""
+
+    @abstractmethod
+    async def rates(self) -> Rates:
+        """Return the store of rates; see `Limit`. Raises `BrokerError`."""
+
+
+class PermitClaim(msgspec.Struct, frozen=True, kw_only=True):
+    """A process runs `used` handlers under a limit of `limit`, and asks for `wanted` more permits.
+
+    All its permits then count for `lasts` seconds. If it wants some and has none, it counts as waiting for `waits`
+    seconds. A source that divides the limit (`Permits`) counts it in `parts`, which may be fewer than `limit`.
+    """
+
+    limit: int
+    parts: int
+    used: int
+    wanted: int
+    lasts: float
+    waits: float
+
+
+class PermitGrant(msgspec.Struct, frozen=True):
+    """`count` more handlers may begin. `exhausted`: other processes have permits, and none is free now. `awaited`:
+    another process waits."""
+
+    count: int
+    exhausted: bool
+    awaited: bool
+
+
+class StoredPermits(Protocol):
+    """The entry of one process in its group. `term`: the seconds for which its source stores a lease."""
+
+    term: float
+
+    async def reserve(self, claim: PermitClaim) -> PermitGrant:
+        """Grant what the other processes leave of the limit, and replace this entry. The calls of a group take effect
+        one after another. Raises `BrokerError`."""
+
+
+class PermitStore(Contract):
+    """For a connection: its subscribers reserve permits as they need them, so their sources divide no limit."""
+
+    @abstractmethod
+    async def permits_of(self, name: str, group: str, source: object, parts: int | None) -> StoredPermits | None:
+        """Return a new entry for the `Subscription` with these attributes, or None if its source has to divide the
+        limit. `parts`: see `PermitClaim`; None if the group has only rates. Raises `BrokerError`."""

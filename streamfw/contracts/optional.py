@@ -1,0 +1,22 @@
+"""The base of the optional contracts of a back end."""
+
+from __future__ import annotations
+
+from abc import ABC
+from typing import Self, cast
+
+from streamfw.errors import Unsupported
+
+__all__ = ["Contract"]
+
+
+class Contract(ABC):  # noqa: B024 - each contract has its own methods
+    """A connection or a broker offers a contract by deriving from it. `Broker.offers` answers before any I/O."""
+
+    @classmethod
+    def of(cls, back_end: object) -> Self:
+        """Return a connection or a broker as this contract. If it lacks the contract, this or the call of a method
+        raises `Unsupported`."""
+        if isinstance(back_end, cls) or all(hasattr(back_end, name) for name in cls.__abstractmethods__):
+            return cast(Self, back_end)
+        raise Unsupported(f"{type(back_end).__name__} does not implement {cls.__module__}.{cls.__name__}")

@@ -1,0 +1,167 @@
+"""The state of a worker that other code may see, and how code inside a handler finds it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Sequence
+from contextvars import ContextVar
+from typing import Any
+
+from streamfw.message.delivery import Delivery
+from streamfw.outcome import NotYet
+from streamfw.util.clock import wall_time
+from streamfw.util.printable import one_line
+
+__all__ = ["CANCELLED", "DRAIN", "HANDOVER", "SLOT", "Slot", "Worker"]
+
+logger = logging.getLogger("streamfw")
+CANCELLED = "its job is cancelled"
+"""The message of a cancellation by `Jobs.cancel`."""
+DRAIN = "the app stops"
+"""The message of a cancellation by the drain."""
+HANDOVER = "another process may get its key"
+"""The message of a cancellation by `Handover`."""
+
+
+class Slot:
+    """The visible state of a worker. Its handler runs on `message` since `started`. The timeout reads both.
+
+    `holds` are the messages that it will begin next. Whoever holds or ends the pool takes them by emptying the list, so
+    the worker checks it when it continues. `in_thread`: the handler runs in a thread. `unanswered`: the error of a
+    publish that has used up the handler's timeout. `deadline`: when its first message expires, or 0; see `expiry`.
+    """
+
+    __slots__ = (
+        "cancelled",
+        "clock",
+        "committing",
+        "deadline",
+        "drained",
+        "expired",
+        "for_good",
+        "holds",
+        "in_thread",
+        "message",
+        "reserve",
+        "spoiled",
+        "started",
+        "stubborn",
+        "task",
+        "unanswered",
+    )
+    task: Worker
+    reserve: Callable[[Slot], Delivery | None]  # see `WorkerPool.reserve`
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self.clock = clock
+        self.started = self.deadline = 0.0
+        self.in_thread = False
+        self.message: object = None
+        self.spoiled = False  # the task was cancelled and cannot be reused
+        self.for_good = False  # even after `uncancel`
+        self.expired = False  # cancelled by the timeout
+        self.cancelled = 0.0  # time of the last cancellation by the timeout
+        self.stubborn = False  # the handler ignores its cancellation
+        self.drained = False  # cancelled by the drain or a handover
+        self.committing = False  # the handler has succeeded, and its transaction ends
+        self.holds: list[Delivery] = []
+        self.unanswered: Exception | None = None
+
+    @property
+    def busy(self) -> bool:
+        return self.message is not None or bool(self.holds)
+
+    @property
+    def messages(self) -> Sequence[Delivery]:
+        """The messages of the running handler: one, or a batch."""
+        one: Any = self.message
+        messages: Sequence[Delivery] = getattr(one, "messages", () if one is None else (one,))
+        return messages
+
+    @property
+    def message_ids(self) -> list[str]:
+        """The ids of these messages."""
+        return [str(message.message_id) for message in self.messages]
+
+    def shown_ids(self, most: int) -> str:
+        """Return at most `most` ids as text for the log."""
+        ids = self.message_ids
+        more = f" and {len(ids) - most} more" if len(ids) > most else ""
+        return ", ".join(map(one_line, ids[:most])) + more
+
+    def wait(self) -> None:
+        """Stop the clock while the handler waits for a thread or a process."""
+        self.started = math.inf
+
+    def waited_too_long(self) -> bool:
+        """Return whether a message has expired since its worker took it. Check `deadline` first, to save the call."""
+        return 0 < self.deadline < wall_time()
+
+    def end_waiting(self) -> None:
+        """Raise `NotYet` if it has waited too long. Only the first call counts, because later ones may clean up."""
+        too_long, self.deadline = self.waited_too_long(), 0.0
+        if too_long:
+            raise NotYet(0.0)
+
+    def restart(self) -> None:
+        """Give the next piece of work the whole timeout, because it belongs to another message."""
+        self.started, self.expired, self.unanswered = self.clock(), False, None
+
+    def mostly_waited(self, seconds: float) -> bool:
+        """Return whether the handler has timed out, and its last `seconds` are more than half of its time."""
+        return self.expired and 2 * seconds > self.clock() - self.started
+
+    def begin(self, in_thread: bool) -> None:
+        """Start the clock. May be called from the handler's thread."""
+        self.started = self.clock()
+        self.in_thread = in_thread
+
+
+class Worker(asyncio.Task[None]):
+    """The task of a worker. It notes its cancellation, so no check per message is needed.
+
+    If a handler cancels its own task and returns, the next message would be cancelled instead. So the task is replaced.
+    After `uncancel` (by a timeout or a task group in the handler) it can be reused, unless the task cancelled itself.
+    Then the cancellation is still pending, and Python 3.11 and 3.12 cannot remove it.
+
+    A repeated cancellation cuts a handler's cleaning up short, so it is logged once. The timeout logs its own repeats.
+    """
+
+    slot: Slot
+    _was_stopped = _was_cut = False
+
+    def cancel(self, msg: Any | None = None) -> bool:
+        slot = self.slot
+        if msg in (CANCELLED, DRAIN, HANDOVER):
+            if self.cancelling():
+                self._tell_of_cut(msg)
+            self._was_stopped = True
+        elif self._was_stopped and slot.expired:
+            self._tell_of_cut("its timeout is over")
+        slot.spoiled = True
+        slot.for_good = slot.for_good or asyncio.current_task(self.get_loop()) is self
+        return super().cancel(msg)
+
+    def _tell_of_cut(self, why: str) -> None:
+        if self.slot.messages and not (self._was_cut or self.slot.in_thread or self.done()):
+            self._was_cut = True
+            logger.warning(
+                "%s: the handler of message %s has not ended after its cancellation, and is cancelled again, because "
+                "%s. This interrupts a `finally` block or a provider that still cleans up",
+                one_line(self.slot.messages[0].name),
+                self.slot.shown_ids(3),
+                why,
+                extra={"message_ids": self.slot.message_ids},
+            )
+
+    def uncancel(self) -> int:
+        left = super().uncancel()
+        if not left and not self.slot.for_good:
+            self.slot.spoiled = False
+        return left
+
+
+SLOT: ContextVar[Slot] = ContextVar("streamfw_slot")
+"""The worker that this code runs for. Set once per worker, in the context of its task."""

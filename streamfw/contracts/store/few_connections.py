@@ -1,0 +1,35 @@
+"""Few connections for a process that only publishes, because a service may have many such processes."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from typing import Literal
+
+from streamfw.contracts.optional import Contract
+
+from .transactions import Transactions, UnitOfWork
+
+__all__ = ["FewConnections", "Purpose", "own_transaction"]
+
+Purpose = Literal["publishing", "relaying", "twin"]
+"""What a connection of such a process is for. A twin is the store under its second name, which is rarely used."""
+
+
+class FewConnections(Contract):
+    """For a connection whose sessions are costly. `transaction_turn` is held during each `own_transaction`."""
+
+    transaction_turn: AbstractAsyncContextManager[object] = nullcontext()
+
+    @abstractmethod
+    def use_few_connections(self, purpose: Purpose) -> None:
+        """Note that the app has no handlers. Called before the connection is used."""
+
+
+@asynccontextmanager
+async def own_transaction(store: object) -> AsyncIterator[UnitOfWork]:
+    """Begin a short transaction of streamfw itself on the connection `store`, outside of any handler's."""
+    turn = store.transaction_turn if isinstance(store, FewConnections) else nullcontext()
+    async with turn, Transactions.of(store).transaction() as unit:
+        yield unit

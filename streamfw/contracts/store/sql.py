@@ -1,0 +1,154 @@
+"""The contracts between a store in an SQL database and an ORM.
+
+A handler that uses an ORM has its transaction on the ORM's connection, so the engine's settings, events and types
+apply. The store begins and commits there, together with its own statements: the settlement, inbox marks and publishes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import ClassVar, Final, Protocol, TypeVar
+
+from streamfw.contracts.optional import Contract
+from streamfw.errors import Unsupported
+from streamfw.errors.endings import ends_app
+
+from .watch import StatementWatch
+
+__all__ = ["Lender", "Loan", "Origin", "SqlStore", "in_thread", "is_outdated_plan", "until_ended"]
+
+log = logging.getLogger("streamfw")
+T = TypeVar("T")
+# Threads start on demand, one per transaction at most. With few, those that wait for a lock would block its commit.
+_THREADS: Final = ThreadPoolExecutor(10_000, "streamfw transaction")
+
+
+class SqlStore(Contract):
+    """For a connection whose transactions honour `Terms`, and that lends its pool to handlers.
+
+    `orm_drivers`: the drivers on which it can run a transaction, as SQLAlchemy and Django name them.
+    """
+
+    orm_drivers: ClassVar[tuple[str, ...]] = ("asyncpg", "psycopg")
+    has_pool: ClassVar[bool] = False
+
+    def driver_mistakes(self, driver: str) -> Sequence[str]:
+        """Return why the installed version of one of the `orm_drivers` cannot run a transaction. Called at build."""
+        return ()
+
+    def engine_url(self, blocking: bool) -> Mapping[str, str]:
+        """Return the parts of SQLAlchemy's ``URL``. Without ``database``, an `Origin` opens the connections."""
+        return {"drivername": "postgresql+psycopg" if blocking else "postgresql+asyncpg"}
+
+    def engine_setup(self) -> Sequence[str]:
+        """Return the statements for each new connection to `engine_url`."""
+        return ()
+
+    @abstractmethod
+    def supplies(self, kind: type, pool: bool = False) -> bool:
+        """Return whether the connection of a transaction, or the pool, can be passed as `kind`. Called at build."""
+
+    async def lend_pool(self, blocking: bool) -> object:
+        """Return the pool, if it `has_pool`. `blocking`: for a handler in a thread."""
+        raise Unsupported(f"{type(self).__name__} has no pool: open a connection of your own")
+
+
+class Origin(Protocol):
+    """The store's database, for an ORM without an engine of its own. `size`: that of the store's pool."""
+
+    size: int
+
+    async def connect(self, blocking: bool) -> object:
+        """Open a connection of the driver in `SqlStore.engine_url`. One of asyncpg has `pooled`, which is true behind
+        a transaction pooler."""
+
+
+class Loan(ABC):
+    """A connection of an ORM, for one transaction. `driver`: the connection inside. `isolation`: the engine's level,
+    such as ``repeatable_read``, if the driver does not know it. It reports the handler's statements to `watch`.
+    The store may set `lost`, so that the ORM discards the connection."""
+
+    lost = False
+    driver: object
+    watch: StatementWatch
+    isolation: str | None = None
+
+    def begun(self, transaction: object) -> None:  # noqa: B027 - only asyncpg has objects for transactions
+        """Note the driver's object for the transaction that the store has begun. None: the store has ended it."""
+
+    def handle(self) -> object:
+        """Return the ORM's own session or connection, as ``using=`` takes it."""
+        return self.driver
+
+    @abstractmethod
+    def call(self, handler: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> object:
+        """Call a handler with the ORM on this connection, and flush. Called where the handler runs."""
+
+    @abstractmethod
+    async def join(self, for_step: bool = False) -> None:
+        """See `UnitOfWork.join`. `for_step`: the ORM's objects may be read after the commit."""
+
+    @abstractmethod
+    async def forget_call(self) -> None:
+        """Forget the last call, which has failed. The store is about to roll back to its beginning."""
+
+    async def keep_call(self) -> None:
+        """Prepare the commit after the last call has failed. Raises `BrokerRefused` if the ORM has rolled back."""
+        await self.join()
+
+    def own_error(self, error: Exception) -> Exception:
+        """Return what the ORM would have raised for the driver's `error`, if it had sent the commit itself."""
+        return error
+
+    @abstractmethod
+    async def end(self, commit: bool) -> None:
+        """Commit or roll back, unless the store has done it. Then run the ORM's hooks, and return the connection."""
+
+    async def close(self, committed: bool) -> None:
+        """Call `end` after the store has ended the transaction. No error may change the outcome then: a retry would
+        repeat what is committed."""
+        try:
+            await self.end(committed)
+        except BaseException as error:
+            if ends_app(error):
+                raise
+            if committed:
+                log.error("a hook of the ORM after the commit did not finish: %r", error, exc_info=error)
+            elif not isinstance(error, Exception):
+                raise
+
+
+class Lender(Protocol):
+    """An ORM."""
+
+    async def lend(self, origin: Origin | None) -> Loan:
+        """Take a connection, without sending ``BEGIN``. Raises `BrokerError`."""
+
+
+def is_outdated_plan(error: BaseException) -> bool:
+    """Return whether Postgres has refused a prepared statement because its columns have changed. For both drivers."""
+    place = getattr(error, "server_source_function", getattr(getattr(error, "diag", None), "source_function", None))
+    return place == "RevalidateCachedQuery"
+
+
+async def in_thread(function: Callable[[], T], interrupt: Callable[[], None] = lambda: None) -> T:
+    """Call `function` in a thread. A cancellation calls `interrupt`, and is raised when the thread has ended."""
+    return await until_ended(asyncio.get_running_loop().run_in_executor(_THREADS, function), interrupt)
+
+
+async def until_ended(future: asyncio.Future[T], interrupt: Callable[[], None] = lambda: None) -> T:
+    """Return the result of a call in another thread. See `in_thread`."""
+    cancelled: BaseException | None = None
+    while not future.done():
+        try:
+            await asyncio.wait((future,))
+        except asyncio.CancelledError as error:
+            cancelled = error
+            interrupt()
+    if cancelled is not None:
+        raise cancelled from future.exception()
+    return future.result()

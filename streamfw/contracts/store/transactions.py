@@ -1,0 +1,118 @@
+"""Transactions: of a handler, and of the caller of a publish."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import Any, ClassVar
+
+import msgspec
+
+from streamfw.contracts.optional import Contract
+from streamfw.errors import PublishError, Unsupported
+from streamfw.message import Outgoing
+from streamfw.outcome import Outcome
+
+from .sql import Lender, Loan
+from .watch import LOCK_WAIT, StatementWatch
+
+__all__ = ["LOCK_WAIT", "CallerTransactions", "Terms", "Transactions", "UnitOfWork"]
+
+
+class Terms(msgspec.Struct, frozen=True):
+    """Tells a transaction of an `SqlStore` how to begin.
+
+    - `marks`: from `Marks.early`, to be written at once.
+    - `lender`: the ORM on whose connection it runs.
+    - `shared`: several handlers run in it. The runtime may shorten the list of its deliveries until `finish`.
+    """
+
+    marks: object = None
+    lender: Lender | None = None
+    shared: bool = False
+
+
+class UnitOfWork(ABC):
+    """A transaction for one delivery or batch. The handler's writes through `connection` and the settlement take effect
+    together.
+
+    It is entered before the handler. For an acknowledgement, the runtime calls `finish` once inside. For any other
+    outcome it leaves without `finish`, which rolls back, and then settles as usual.
+    """
+
+    connection: Any
+    terms: Terms = Terms()
+    """Set before it is entered, if it is its own context manager."""
+    loan: Loan | None = None
+    watch: StatementWatch | None = None
+    """In an SQL database, once it is entered."""
+    following: object = None
+    """The next delivery of its worker, set before `finish`. The commit may begin the transaction of that one, which
+    must be rolled back unless it is entered before the event loop turns."""
+    publishes: ClassVar[bool] = False
+    """Whether messages that the handler publishes on the same broker go through `publish`, and become visible with the
+    commit or never."""
+
+    def belongs_to(self, connection: object) -> bool:
+        """Return whether it was begun on this connection. Needed if it `publishes`, and in a `TrackedStore`.
+        Otherwise messages are published and stored outside of it."""
+        return False
+
+    def was_ended(self) -> bool:
+        """Return True if a handler has ended it, so that no other may share it."""
+        return False
+
+    async def join(self) -> None:
+        """Enter the handler's current savepoint, before a publish or a step. Raises `BrokerRefused` if that or the
+        transaction has ended."""
+        if self.watch is not None:
+            self.watch.use()
+        if self.loan is not None:
+            await self.loan.join()
+
+    async def execute(self, sql: str, values: Sequence[object]) -> None:
+        """Execute a statement of its own store, in turn with the handler's publishes. Raises `BrokerError`."""
+        raise Unsupported(f"{type(self).__name__} executes no statements")
+
+    def at_commit(self, effect: Callable[[], None]) -> None:
+        """Call `effect` when it is committed. Only for transactions in memory, which have no rows."""
+        raise Unsupported(f"{type(self).__name__} keeps no effects")
+
+    async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
+        """Publish in this transaction; see `Connection.publish`. Only called if it `publishes`."""
+        raise Unsupported(f"{type(self).__name__} does not publish")
+
+    async def emit(self, messages: Sequence[Outgoing], group: str) -> Sequence[PublishError | None]:
+        """Publish in this transaction for one group of subscribers; see `Emitting.emit`."""
+        return await self.publish(messages)
+
+    @abstractmethod
+    async def finish(self, outcome: Outcome) -> None:
+        """Settle *in this transaction*. `ACK` commits the handler's writes and the end of the message together. Any
+        other outcome rolls the writes back and then settles.
+
+        If the delivery no longer belongs to this process, everything is rolled back and `SettleError` is raised.
+        """
+
+
+class Transactions(Contract):
+    """For a connection: transactions in which handlers of any broker run, and which hold the rows of an outbox."""
+
+    @abstractmethod
+    def transaction(self) -> AbstractAsyncContextManager[UnitOfWork]:
+        """Return a new transaction for a handler on another broker. `UnitOfWork.finish` with an `Ack` commits it."""
+
+
+class CallerTransactions(Contract):
+    """For a broker: publishing in a transaction that the caller has opened with a driver."""
+
+    needs_loop: ClassVar[bool] = True
+    """False: on a blocking connection, its transactions work without an event loop."""
+
+    @abstractmethod
+    def caller_transaction(self, connection: object) -> UnitOfWork:
+        """Return the caller's own open transaction, for ``publish(.., using=connection)``. Only its `publish` is used.
+
+        Raises `Unsupported` if this broker cannot publish in it, and `ValueError` if no transaction is open.
+        """

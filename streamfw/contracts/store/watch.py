@@ -1,0 +1,163 @@
+"""Watches the statements that a handler runs, for the owner of its transaction.
+
+Each driver and ORM reports them here. Whether a transaction is open, or may commit, is left to the database. Only
+savepoints and harmless commits are recognised by their text, because no driver tells of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from contextlib import contextmanager, suppress
+from typing import Final, TypeAlias
+
+from streamfw.errors import BrokerError, BrokerRefused
+
+from .own_commits import without_commits, words_of
+
+__all__ = ["LOCK_WAIT", "SilenceCheck", "StatementWatch", "Step", "ended_within"]
+
+LOCK_WAIT: Final = 0.1
+"""Seconds that a shared transaction waits for a lock. Shared ones deadlock easily, and a server needs longer to
+notice."""
+Step: TypeAlias = Callable[[], Awaitable[object] | object]
+Probe: TypeAlias = Callable[[Callable[[], bool]], Coroutine[object, None, None]]
+
+
+def ended_within(savepoint: str = "a savepoint") -> BrokerRefused:
+    """Return the error for a handler that has ended the transaction of its message."""
+    return BrokerRefused(
+        "the transaction of the message has ended within its handler, and nothing of it is stored: it was rolled back "
+        f"after an error, or the handler said commit or rollback itself; put what may fail inside {savepoint}"
+    )
+
+
+class StatementWatch:
+    """The statements of one transaction.
+
+    - `is_open`: asks the driver. `steps`: see `Steps.waiting`.
+    - `uses`, `running`: how many statements and publishes have begun, and how many statements are under way.
+    - `waited`: something was undone after `LOCK_WAIT`, so a handler may have caught the error of a lock.
+    - `cancelled`: a statement was cancelled.
+    - `on_own_commit`: set by the runtime; see `cleaned`.
+    - `half_done`, `skipped`, `before_call`: see `streamfw.engine.runtime.repeats`.
+    """
+
+    uses = running = 0
+    waited = cancelled = half_done = skipped = False
+    before_call = ""
+    on_own_commit: Callable[[], None] | None = None
+
+    def __init__(self, is_open: Callable[[], bool] = lambda: True) -> None:
+        self.is_open = is_open
+        self.steps: list[tuple[Step | None, Step | None]] = []
+        self._savepoints: list[tuple[str, int, float]] = []
+
+    def use(self) -> None:
+        """Raise `BrokerRefused` if the transaction has ended, because a statement would then commit by itself."""
+        self.uses += 1
+        if not self.is_open():
+            raise ended_within()
+
+    def cleaned(self, sql: str, scripts: bool = False) -> str:
+        """Return the handler's SQL without its own begin and commit; see `without_commits`."""
+        if self.on_own_commit is None or (kept := without_commits(sql, scripts)) is sql:
+            return sql
+        self.on_own_commit()
+        return kept
+
+    def has_savepoint(self, name: str) -> bool:
+        """Return whether it was neither released nor undone by an earlier one."""
+        return any(known == name for known, _, _ in self._savepoints)
+
+    @contextmanager
+    def statement(self, sql: str = "") -> Generator[None, None, None]:
+        """Watch a statement or script. `sql` may be left out if it has values."""
+        self.use()
+        began = time.monotonic()
+        self.running += 1
+        try:
+            yield
+        except BaseException as error:
+            self.cancelled |= isinstance(error, asyncio.CancelledError)
+            self.waited |= time.monotonic() - began >= LOCK_WAIT
+            raise
+        finally:
+            self.running -= 1
+        if sql:
+            self.note(sql)
+
+    def note(self, script: str) -> None:
+        """Follow the savepoints of statements that have succeeded."""
+        script = script.lower()
+        if "savepoint" not in script and not self._savepoints:
+            return
+        for words in words_of(script):
+            name = words[-1].strip('"`')
+            if words[0] == "savepoint":
+                self._savepoints.append((name, len(self.steps), time.monotonic()))
+            elif words[0] in ("release", "rollback"):
+                self._leave(name, undone=words[0] == "rollback")
+
+    def _leave(self, name: str, undone: bool) -> None:
+        for place, (known, steps, began) in reversed(list(enumerate(self._savepoints))):
+            if known == name:
+                del self._savepoints[place + undone :]  # a savepoint outlasts a rollback to it
+                if undone:
+                    self.steps[steps:] = [(otherwise, otherwise) for _, otherwise in self.steps[steps:]]
+                    self.waited |= time.monotonic() - began >= LOCK_WAIT
+                return
+
+
+class SilenceCheck:
+    """Finds statements of handlers that run for `timeout` seconds, and calls their probe.
+
+    Only the server can tell a long statement from a silent connection, so a probe asks it on another connection. Its
+    argument says whether the same statement is still under way.
+    """
+
+    def __init__(self, timeout: float) -> None:
+        self._timeout = timeout
+        self._probes: dict[StatementWatch, Probe] = {}
+        self._seen: dict[StatementWatch, int] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._tasks: dict[object, asyncio.Task[None]] = {}
+
+    def add(self, watch: StatementWatch, probe: Probe) -> None:
+        """Check a transaction until `remove`."""
+        self._probes[watch] = probe
+        if self._timer is None:
+            self._tick()
+
+    def remove(self, watch: StatementWatch) -> None:
+        """May be called again."""
+        self._probes.pop(watch, None)
+
+    def _tick(self) -> None:
+        before, self._seen = self._seen, {watch: watch.uses for watch in self._probes if watch.running}
+        for watch, uses in self._seen.items() & before.items():
+            self._probe(watch, uses)
+        self._timer = asyncio.get_running_loop().call_later(self._timeout, self._tick) if self._probes else None
+
+    def _probe(self, watch: StatementWatch, uses: int) -> None:
+        probe = self._probes[watch]
+        self.start(watch, lambda: probe(lambda: watch.running > 0 and watch.uses == uses))
+
+    def start(self, key: object, work: Callable[[], Awaitable[object]]) -> None:
+        """Run work in the background, unless that of `key` still runs. If the server is away, nothing happens."""
+
+        async def run() -> None:
+            with suppress(BrokerError):
+                await work()
+
+        if key not in self._tasks:
+            self._tasks[key] = task = asyncio.create_task(run(), name="streamfw silence check")
+            task.add_done_callback(lambda _: self._tasks.pop(key))
+
+    async def close(self) -> None:
+        """Stop all checks."""
+        self._probes.clear()
+        for task in (tasks := list(self._tasks.values())):
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

@@ -1,0 +1,313 @@
+"""A subscriber as its broker sees it. `streamfw.broker` exports these names."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Sequence
+from typing import Literal, NamedTuple, Protocol, TypeAlias, runtime_checkable
+
+from streamfw.deprecated.members import completed_pump, renamed_method
+from streamfw.message import Headers
+from streamfw.message.delivery import Delivery
+from streamfw.outcome import DeadLetter, Outcome
+
+from .limits import Permits
+from .solo import Solo
+
+__all__ = ["NamesQueue", "Order", "PumpControl", "Route", "Routed", "Subscription", "Waiting"]
+
+Order = Literal["key", "partition"]
+
+
+class Waiting(NamedTuple):
+    """A delivery that must not begin for `seconds`. With `holds_key`, the later ones of its key must not either."""
+
+    delivery: Delivery
+    seconds: float = 0.0
+    holds_key: bool = False
+
+
+@renamed_method("vouch", "claims_valid_for", look="check")
+class PumpControl(Protocol):
+    """The pump of a subscriber, as its source sees it. Costs a comparison per message."""
+
+    solo: Solo
+    """Stops the other subscribers of the app while a message runs that may have killed its process."""
+    on_crowded: Callable[[], None] | None
+    """Set by a source that can store waiting deliveries. Called when they leave no room to fetch others."""
+    on_idle: Callable[[], object] | None
+    """Set by a source that waits for `has_idle_worker`. Called once, when a worker becomes idle."""
+
+    @property
+    def has_idle_worker(self) -> bool:
+        """True if a worker would take a new delivery at once, within this process's share of the limits."""
+
+    def leaves_to_others(self, known: bool) -> bool:
+        """Return whether a source without a backlog should leave new messages to other processes for now. `known`: the
+        source knows that such processes exist."""
+
+    def give_back_unbegun(self) -> None:
+        """Release the deliveries that wait for a worker, because another process is free. Not with ``prefetch=``."""
+
+    @property
+    def results(self) -> tuple[int, int]:
+        """How many deliveries have been acknowledged, and how many have become a retry or a dead letter."""
+
+    @property
+    def held(self) -> tuple[int, int]:
+        """How many deliveries wait for a retry or a limit, or behind such a delivery, and how many may."""
+
+    def hold(self) -> None:
+        """Start nothing new. Running handlers continue, and queued messages stay queued."""
+
+    async def quiesce(self, seconds: float, finish: Callable[[Delivery], bool] | None = None) -> bool:
+        """Wait at most `seconds` until no handler runs and everything is settled. Return whether that is so.
+
+        Then also handle queued messages that match `finish`, within the same time. Call `hold` first. Do not call it
+        within `Source.settle`, because it waits for that.
+        """
+
+    def release(self, drop: Callable[[Delivery], bool] | None = None) -> Sequence[Delivery]:
+        """Continue. Deliveries that match `drop` have moved to another process. Running ones are marked `lost`, and
+        passed to `cancel_ordered`. The others are dropped without being settled, and returned."""
+
+    def cancel_ordered(self, gone: Callable[[Delivery], bool]) -> None:
+        """With an order, cancel the handlers of matching deliveries, because another process may get their keys.
+
+        No attempt is counted. A delivery that is not `lost` runs again, so call `hold` first.
+        """
+
+    async def hand_over(self, seconds: float, gone: Callable[[Delivery], bool] = ...) -> bool:
+        """Do the same, by default for all deliveries, and wait at most `seconds` for the end of these handlers, which a
+        thread may delay. Return whether they have ended. Call it before giving keys to another process."""
+
+    def take_back(self, wanted: Callable[[Delivery], bool]) -> Sequence[Delivery]:
+        """Remove and return matching deliveries that have not begun, in order. They are neither handled nor settled
+        here. Running deliveries stay, and so do those that wait for a retry."""
+
+    def take_waiting(self, wanted: Callable[[Delivery], bool], for_room: bool = False) -> Sequence[Waiting]:
+        """Remove and return matching deliveries that wait for a retry or a limit, and all that are queued behind them.
+        It also works during a drain, but then the deliveries behind may be left to `Source.close`.
+
+        Those that wait for a limit have no pause, because their next owner asks the limit again. `for_room` gives them
+        a short one, or they would come back at once.
+        """
+
+    def pause_left(self, delivery: Delivery) -> float:
+        """Return the seconds until a retry that waits in the process is due, or 0. Valid from `Source.note_attempt`
+        until the source is closed."""
+
+    def postpone(self, delivery: Delivery, seconds: float) -> None:
+        """Let a delivery that `Source.fetch` is about to return wait like a retry, in its place in its lane."""
+
+    def at_work(self) -> Sequence[Delivery]:
+        """Return the deliveries whose handlers run, or have ended without a call of `Source.settle` yet."""
+
+    def not_yet_begun(self) -> Sequence[Delivery]:
+        """Return those of `at_work` whose workers still wait for a limit, a transaction or a thread."""
+
+    def in_handler(self) -> bool:
+        """Return whether the calling code runs for one of this pump's handlers."""
+
+    def crowded(self, why: str | None) -> None:
+        """Report that waiting deliveries fill a limit of the source, which `why` names. Health then fails, and names
+        the key that they wait for. None: there is room again."""
+
+    def end_unhandled(self, delivery: Delivery, outcome: DeadLetter) -> None:
+        """Make a dead letter of a delivery that was not fetched, for sources without `Capabilities.dead_letter`."""
+
+    async def ending(self, delivery: Delivery, outcome: DeadLetter) -> DeadLetter:
+        """Report that the source is about to end a message that no handler gets, so that the record of its job is
+        stored first. Return the outcome to use, which may have more `details`. Raises `BrokerError`."""
+
+    def ended(self, outcome: Outcome, count: int) -> None:
+        """Count messages that the source has ended without a delivery, as `DeadLetter` or `Drop`."""
+
+    def claims_valid_for(self, seconds: float, check: Callable[[], None]) -> None:
+        """For sources with leases: no current delivery expires within `seconds`. Before a handler begins later than
+        that, `check` is called. It marks lost deliveries and calls this method again.
+
+        A source calls this from a timer, well before the time is over. It is late only if the process was suspended or
+        a handler blocked the event loop. Then its own timers are late too, and no worker must begin before the check.
+        """
+
+
+Route: TypeAlias = Callable[[str | None, Headers], bool]
+"""Returns whether a message with this key and these headers is accepted."""
+
+
+@runtime_checkable
+class Routed(Protocol):
+    """A source object that knows under which other names messages reach it. Any object with this method counts.
+
+    If the server routes messages by rules (bindings, patterns), `streamfw.testing.TestApp` applies the same rules in
+    memory.
+    """
+
+    def route(self, name: str) -> Route | None:
+        """Return which messages published to `name` reach this source. None: the name does not lead here.
+
+        If any source object claims a name, messages to it reach only these sources and subscribers to the plain name.
+        If no rule leads to a source's own name, that name reaches it. The name of its dead letters never does. Each
+        message arrives once.
+
+        Raises `ValueError` for an invalid object, and `Unsupported` if only the server knows the rules.
+        """
+
+
+@runtime_checkable
+class NamesQueue(Protocol):
+    """A source object that names the queue of its messages; see `Broker.queue_of`. Any object with this method
+    counts."""
+
+    def queue_of(self, group: str) -> Hashable:
+        """Return an identifier of the queue that holds the messages of a group."""
+
+
+class Subscription:
+    """One subscriber's resolved and checked options, for opening its source.
+
+    - `name`, `group`: what it subscribes to, and the group that shares the messages. Any text. A broker quotes them, or
+      refuses them in `Broker.mistakes`.
+    - `source`: the broker's own source object, or None for a plain name.
+    - `attempts`: the largest number of deliveries. None: no limit.
+    - `dead_letter`: the name for dead letters. None: they are discarded.
+    - `timeout`: seconds that a handler may take.
+    - `member`: names this process for people. It is the same for all subscriptions and may be empty, so do not use it
+      to identify owners.
+    - `elsewhere`: it belongs to another broker, and its handlers only run in transactions of this one. Such a
+      subscription is never opened. It counts for the checks of all subscriptions together.
+    - `begins_apart`: the transactions of its handlers cannot be those of claims, because they are shared or an ORM's.
+    - `retries_hold_key`: with an order, the later messages of a key wait behind a retry.
+    - `pump`: available when the source is opened.
+    - `permits`: limits that hold over all processes of the group. The source divides them among the processes, or does
+      nothing if only one process at a time gets messages. None: there are none.
+    - `workers`, `prefetch`, `max_bytes`, `batch` (its size): used by the runtime. A broker may size something by them.
+    """
+
+    __slots__ = (
+        "attempts",
+        "batch",
+        "begins_apart",
+        "dead_letter",
+        "elsewhere",
+        "group",
+        "max_bytes",
+        "member",
+        "name",
+        "ordered_by",
+        "permits",
+        "prefetch",
+        "pump",
+        "retries_hold_key",
+        "source",
+        "timeout",
+        "transactional",
+        "workers",
+    )
+
+    def __init__(
+        self,
+        name: str,
+        group: str = "default",
+        *,
+        source: object | None = None,
+        workers: int = 1,
+        ordered_by: Order | None = None,
+        attempts: int | None = None,
+        dead_letter: str | None = None,
+        prefetch: int = 1000,
+        max_bytes: int = 64 * 1024 * 1024,
+        batch: int | None = None,
+        timeout: float | None = None,
+        transactional: bool = False,
+        member: str = "",
+        elsewhere: bool = False,
+        permits: Permits | None = None,
+        pump: PumpControl | None = None,
+        begins_apart: bool = False,
+        retries_hold_key: bool = True,
+    ) -> None:
+        self.name = name
+        self.group = group
+        self.source = source
+        self.workers = workers
+        self.ordered_by = ordered_by
+        self.attempts = attempts
+        self.dead_letter = dead_letter
+        self.prefetch = prefetch
+        self.max_bytes = max_bytes
+        self.batch = batch
+        self.timeout = timeout
+        self.transactional = transactional
+        self.begins_apart = begins_apart
+        self.retries_hold_key = retries_hold_key
+        self.member = member
+        self.elsewhere = elsewhere
+        self.permits = permits
+        self.pump: PumpControl = NoPump() if pump is None else completed_pump(pump, NoPump)
+
+    def __repr__(self) -> str:
+        return f"Subscription({self.name!r}, group={self.group!r})"
+
+
+@renamed_method("vouch", "claims_valid_for", look="check")
+class NoPump:
+    """Used when a source runs without a runtime."""
+
+    held = (0, 10_000)
+    results = (0, 0)
+    has_idle_worker = True
+    on_idle: Callable[[], object] | None = None
+
+    def __init__(self) -> None:
+        self.solo = Solo()
+        self.on_crowded: Callable[[], None] | None = None
+
+    def leaves_to_others(self, known: bool) -> bool:
+        return False
+
+    def give_back_unbegun(self) -> None: ...
+
+    def hold(self) -> None: ...
+
+    async def quiesce(self, seconds: float, finish: Callable[[Delivery], bool] | None = None) -> bool:
+        return True
+
+    def release(self, drop: Callable[[Delivery], bool] | None = None) -> Sequence[Delivery]:
+        return ()
+
+    def cancel_ordered(self, gone: Callable[[Delivery], bool]) -> None: ...
+
+    async def hand_over(self, seconds: float, gone: Callable[[Delivery], bool] = lambda _: True) -> bool:
+        return True
+
+    def take_back(self, wanted: Callable[[Delivery], bool]) -> Sequence[Delivery]:
+        return ()
+
+    def take_waiting(self, wanted: Callable[[Delivery], bool], for_room: bool = False) -> Sequence[Waiting]:
+        return ()
+
+    def pause_left(self, delivery: Delivery) -> float:
+        return 0.0
+
+    def postpone(self, delivery: Delivery, seconds: float) -> None: ...
+
+    def at_work(self) -> Sequence[Delivery]:
+        return ()
+
+    def not_yet_begun(self) -> Sequence[Delivery]:
+        return ()
+
+    def in_handler(self) -> bool:
+        return False
+
+    def crowded(self, why: str | None) -> None: ...
+
+    def end_unhandled(self, delivery: Delivery, outcome: DeadLetter) -> None: ...
+
+    async def ending(self, delivery: Delivery, outcome: DeadLetter) -> DeadLetter:
+        return outcome
+
+    def ended(self, outcome: Outcome, count: int) -> None: ...
+
+    def claims_valid_for(self, seconds: float, check: Callable[[], None]) -> None: ...

@@ -1,0 +1,33 @@
+"""The contract for unique messages, and for changing messages that still wait."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+
+from streamfw.message import Placed, Unique
+
+from .optional import Contract
+
+__all__ = ["UniqueMessages", "placement"]
+
+
+def placement(unique: Unique, message_id: str, known: str, waits: bool, serves_all: bool, in_window: bool) -> Placed:
+    """Decide a request. `known`: the id of the key's last message. `waits`: it waits for some group. `serves_all`: it
+    waits for each group, and not for a retry, whose id an inbox may know."""
+    if unique.if_waiting == "replace" and waits:
+        return Placed("replaced", message_id)
+    return Placed("kept", known) if serves_all or in_window else Placed("new", message_id)
+
+
+class UniqueMessages(Contract):
+    """For a connection whose `publish` honours `Outgoing.unique`."""
+
+    @abstractmethod
+    async def cancel(self, name: str, *, message_id: str | None = None, unique_key: str | None = None) -> bool:
+        """Remove a message that still waits at `name`. Return whether there was one. Give one of the two."""
+
+    @abstractmethod
+    async def reschedule(
+        self, name: str, delay: float, *, message_id: str | None = None, unique_key: str | None = None
+    ) -> bool:
+        """Deliver a waiting message `delay` seconds from now, earlier or later than before. Otherwise like `cancel`."""

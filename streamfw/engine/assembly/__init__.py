@@ -1,0 +1,1 @@
+"""Turns declarations into one checked plan for each subscriber, without I/O."""

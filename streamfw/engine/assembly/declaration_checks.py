@@ -1,0 +1,193 @@
+"""Checks the options of a declaration that do not depend on the broker: names, types and ranges."""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any
+
+from streamfw.brokerkit.option_errors import near
+from streamfw.codec import Codec
+from streamfw.contracts.limits import Limit, limits_of
+from streamfw.engine.publishing.publisher import Publisher
+from streamfw.outcome import Backoff, DeadLetter, Drop, Outcome
+from streamfw.vocabulary.declaration import Batch, Declaration, SharedCommit, SubscriberOptions
+
+__all__ = ["codec_mistake", "middleware_mistakes", "option_mistakes"]
+
+TEXTS = {"broker": False, "group": True, "dead_letter": True}
+"""Options that are text, and whether they may be None."""
+WHOLE = ("workers", "attempts", "prefetch", "held", "max_bytes", "jobs_per_process")
+FLAGS = ("transactional", "task_per_message", "retries_hold_key")
+"""Options that are True or False. `transactional` may also name a broker."""
+
+
+ELSEWHERE = {
+    "retries": "attempts", "max_retries": "attempts", "retry": "attempts backoff", "max_attempts": "attempts",
+    "concurrency": "workers", "max_concurrency": "workers", "max_workers": "workers", "parallelism": "workers",
+    "group_id": "group", "consumer_group": "group", "decoder": "codec", "serializer": "codec", "retry_delay": "backoff",
+    "dlq": "dead_letter", "dead_letter_queue": "dead_letter", "batch_size": "batch",
+    "max_tasks_per_child": "jobs_per_process",
+    "expires": "max_age", "ttl": "max_age",
+}  # fmt: skip
+"""Options under the names that other frameworks have for them."""
+NAMES = frozenset({"name", "queue", "topic", "subject", "channel", "exchange", "stream", "routing_key"})
+
+
+def _proposal(option: str) -> str:
+    if option in NAMES:
+        return '; the name is the first argument: @subscriber("orders")'
+    if option in ELSEWHERE:
+        return f"; here it is called {' and '.join(map(repr, ELSEWHERE[option].split()))}"
+    return near(option, SubscriberOptions.__annotations__)
+
+
+def option_mistakes(d: Declaration) -> list[tuple[str, str]]:
+    """Return pairs of an option and a mistake."""
+    return [*_names(d), *_texts(d), *_numbers(d), *_kinds(d), *_together(d)]
+
+
+def _names(d: Declaration) -> Iterator[tuple[str, str]]:
+    for name in d.unknown:
+        yield name, f"there is no such option{_proposal(name)}"
+    if not d.name:
+        yield "source", f"{d.source!r} is neither a name nor a source object with a name"
+
+
+def _texts(d: Declaration) -> Iterator[tuple[str, str]]:
+    texts = TEXTS if isinstance(d.publishes, Publisher) else TEXTS | {"publishes": True}
+    for option, optional in texts.items():
+        value: object = getattr(d, option)
+        if value is None and optional:
+            continue
+        if not isinstance(value, str):
+            yield option, f"{value!r} is not text"
+        elif not value:
+            yield option, "is an empty name"
+
+
+def _numbers(d: Declaration) -> Iterator[tuple[str, str]]:
+    for option in WHOLE:
+        value: object = getattr(d, option)
+        if value is None and option in ("attempts", "prefetch", "jobs_per_process"):
+            continue
+        if not isinstance(value, int) or isinstance(value, bool):
+            yield option, f"{value!r} is not a whole number"
+        elif value < 1:
+            yield option, f"{value} is below 1"
+    for option in FLAGS:
+        value = getattr(d, option)
+        if not isinstance(value, bool) and not (option == "transactional" and isinstance(value, str) and value):
+            yield option, f"{value!r} is neither True nor False"
+    durations: object = d.durations
+    if durations is not None and not isinstance(durations, bool):
+        yield "durations", f"{durations!r} is neither True nor False"
+    for option, seconds in (("timeout", d.timeout), ("max_age", d.max_age)):
+        if seconds is not None and not _is_seconds(seconds):
+            yield option, f"{seconds!r} is not a number of seconds above zero"
+
+
+def _is_seconds(value: object) -> bool:
+    return isinstance(value, int | float) and not isinstance(value, bool) and math.isfinite(value) and value > 0
+
+
+def _kinds(d: Declaration) -> Iterator[tuple[str, str]]:
+    ordered_by: object = d.ordered_by
+    if ordered_by is not None and ordered_by not in ("key", "partition"):
+        yield "ordered_by", f'{ordered_by!r} is neither "key" nor "partition"'
+    backoff: object = d.backoff
+    if not isinstance(backoff, Backoff):
+        yield "backoff", f"{backoff!r} is not a Backoff(first=.., factor=.., max=..), in seconds"
+    batch: object = d.batch
+    if batch is not None and not (isinstance(batch, Batch) and isinstance(batch.size, int)):
+        yield "batch", f"{batch!r} is not a Batch(size, wait)"
+    commit: object = d.commit
+    if commit is not None and not isinstance(commit, SharedCommit):
+        yield "commit", f"{commit!r} is not a SharedCommit(count, within=seconds)"
+    limits: object = d.limit
+    if not (limits is None or isinstance(limits, Limit)) and not (
+        isinstance(limits, Sequence) and limits and all(isinstance(limit, Limit) for limit in limits)
+    ):
+        yield "limit", f"{limits!r} is neither a Limit(count, per=seconds) nor a list of them"
+    if d.codec is not None and (mistake := codec_mistake(d.codec)) is not None:
+        yield "codec", mistake
+    for mistake in middleware_mistakes(d.middleware):
+        yield "middleware", mistake
+    run_in: object = d.run_in
+    if run_in is not None and run_in not in ("thread", "process"):
+        yield "run_in", f'{run_in!r} is neither "thread" nor "process"'
+    if d.expired not in (Drop, DeadLetter):
+        yield "expired", f"{d.expired!r} is neither the class Drop nor the class DeadLetter"
+    patterns: object = d.replies_to
+    if patterns is not None and (
+        not isinstance(patterns, Sequence) or isinstance(patterns, str) or not all(isinstance(p, str) for p in patterns)
+    ):
+        yield "replies_to", f"{patterns!r} is not a list of patterns"
+    for mistake in _rule_mistakes(d.on_error):
+        yield "on_error", mistake
+
+
+def _together(d: Declaration) -> Iterator[tuple[str, str]]:
+    if d.batch is not None and d.publishes is not None:
+        yield "publishes", "a batch handler returns outcomes, so there is no value to publish"
+    if d.batch is not None and any(limit.by is not None for limit in limits_of(d.limit) if isinstance(limit, Limit)):
+        yield "limit", "by='key' does not go with batch=, because a batch has messages of several keys"
+    if d.commit is not None and not d.transactional:
+        yield "commit", "there is no transaction to share: add transactional=True, or the name of a broker on Postgres"
+    if d.commit is not None and d.batch is not None:
+        yield "commit", "a batch already has one transaction: remove commit= or batch="
+    if d.commit is not None and d.limit is not None:
+        yield "commit", "a shared transaction would keep its locks while it waits for limit=: remove one of the two"
+    if d.retries_hold_key is False and d.ordered_by != "key":
+        yield "retries_hold_key", 'False goes with ordered_by="key"; without an order, a retry delays no other message'
+    if isinstance(d.batch, Batch) and isinstance(d.prefetch, int) and d.prefetch < d.batch.size:
+        yield "prefetch", f"{d.prefetch} never fills a batch of {d.batch.size}"
+    if d.expired is DeadLetter and d.dead_letter is None:
+        yield "expired", "dead_letter=None discards dead letters: remove one of the two"
+    if d.dead_letter is not None and d.dead_letter == d.name:
+        yield "dead_letter", f"{d.name!r} is what it subscribes to: dead letters would come back for ever"
+
+
+def _rule_mistakes(rules: object) -> Iterator[str]:
+    if not isinstance(rules, Mapping):
+        yield f"{rules!r} is not a mapping of exceptions to outcomes"
+        return
+    for kind, rule in rules.items():
+        if not (isinstance(kind, type) and issubclass(kind, BaseException)):
+            yield f"{kind!r} is not a type of exception"
+        if isinstance(rule, type) and not issubclass(rule, Outcome):
+            yield f"{rule!r} is no outcome (Ack, Retry, Drop, DeadLetter)"
+        elif not (callable(rule) or isinstance(rule, Outcome)):
+            yield f"{rule!r} is neither an outcome nor a function that gives one"
+
+
+def codec_mistake(codec: object) -> str | None:
+    """Return why `codec` is not a codec, or None."""
+    if isinstance(codec, type):
+        return f"{codec.__name__} is a class; give an instance, {codec.__name__}()"
+    return None if isinstance(codec, Codec) else f"{codec!r} is not a Codec"
+
+
+def middleware_mistakes(middleware: object) -> Iterable[str]:
+    """Return the mistakes in a list of middleware."""
+    if not isinstance(middleware, Sequence) or isinstance(middleware, str):
+        yield f"{middleware!r} is not a list of middleware: put it in brackets"
+        return
+    for layer in middleware:
+        if not callable(layer):
+            yield f"{layer!r} is not a function"
+        elif isinstance(layer, type) and not hasattr(layer, "__await__"):
+            yield f"{layer.__name__} is a class, and an instance is needed: write {layer.__name__}(..)"
+        elif not _takes_two(layer):
+            yield f"{getattr(layer, '__qualname__', layer)} does not take (message, call_next)"
+
+
+def _takes_two(layer: Any) -> bool:
+    try:
+        inspect.signature(layer).bind(None, None)
+    except TypeError:
+        return False
+    except ValueError:  # it has no signature
+        return True
+    return True

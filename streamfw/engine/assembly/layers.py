@@ -1,0 +1,108 @@
+"""Wraps the call of a handler in its layers, from middleware to limits, and makes the plan of its pump."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import cast
+
+from streamfw.broker import Source
+from streamfw.component import UsingSubscriber
+from streamfw.engine.publishing.path import PublishPath
+from streamfw.engine.runtime.plan import Plan
+from streamfw.features.limits.limiter import Limiter, limited
+from streamfw.inbox import Inbox
+from streamfw.jobs.keeper import Keeper
+from streamfw.jobs.recorder import JobRecorder
+from streamfw.message import Message
+from streamfw.observe.logs import SubscriberLog
+from streamfw.observe.metrics import Histogram
+from streamfw.observe.tracing import SubscriberFacts
+from streamfw.outbox.relay import Relay
+from streamfw.outcome import Outcome, Policy
+from streamfw.vocabulary.declaration import Batch, Declaration
+from streamfw.vocabulary.middleware import Call, Middleware, compose, compose_batch
+
+from .built import AppDeclaration
+from .components import handler_layers, telling
+from .signature import Compiled
+from .transactions import TransactionUse, with_middleware
+from .wrappers import in_a_task, putting_aside
+
+__all__ = ["layered"]
+
+
+def layered(
+    d: Declaration,
+    using: UsingSubscriber,
+    call: Call,
+    compiled: Compiled,
+    limiter: Limiter | None,
+    app: AppDeclaration,
+    transactions: TransactionUse,
+    path: PublishPath,
+    system: str,
+    keeper: Keeper | None,
+) -> tuple[Callable[[Callable[[], Source]], Plan], Histogram | None]:
+    """Return the function that makes the plan for a source, and the durations of the handler if they are measured."""
+    subscription = using.subscription
+    log = SubscriberLog(d.where, subscription)
+    tell = telling(log.failed, using.middleware)
+
+    def told(message: Message, error: BaseException | None, outcome: Outcome, by_rule: bool) -> None:
+        if recorder is not None:
+            recorder.told(message, error, outcome)
+        tell(message, error, outcome, by_rule)
+
+    tracebacks = app.settings.dead_letter_tracebacks
+    policy = Policy(d.attempts, d.backoff, d.on_error, subscription.dead_letter is not None, told, tracebacks)
+    layers, recorder = handler_layers(cast("Sequence[Middleware]", using.middleware), using), None
+    if keeper is not None:
+        # An inbox without a transaction marks a message before its settlement, so the result is stored inside it.
+        inside_inbox = [
+            n for n, one in enumerate(using.middleware, 1) if isinstance(one, Inbox) and not d.transactional
+        ]
+        recorder = JobRecorder(keeper, using, policy.suspects, eager=bool(inside_inbox))
+        layers.insert(max(inside_inbox, default=0), recorder.keep_result)
+    call = with_middleware(d, using, call, lambda inner: (compose if d.batch is None else compose_batch)(inner, layers))
+    if d.task_per_message:
+        call = in_a_task(call)
+    facts = SubscriberFacts(
+        subscriber=d.handler_name, name=subscription.name, group=subscription.group, broker=d.broker, system=system
+    )
+    around, durations = app.observation.around_handler(facts, d.durations)
+
+    is_relay = any(isinstance(layer, Relay) for layer in d.middleware)  # the subscribers decide what expiry means
+
+    def make_plan(source: Callable[[], Source]) -> Plan:
+        inside, sharing = transactions.around(d, using, call, source)
+        whole = log.each(around(inside))
+        if recorder is not None:
+            whole = recorder.around(whole)
+        if limiter is not None:
+            whole = limited(whole, limiter, d.batch is not None)
+            whole = whole if recorder is None else recorder.before_limits(whole)
+        return Plan(
+            where=d.where,
+            subscription=subscription,
+            capabilities=using.capabilities,
+            call=whole,
+            policy=policy,
+            workers=d.workers,
+            batch=Batch(d.commit.count) if d.commit else d.batch,
+            sharing=sharing,
+            decode=compiled.decode,
+            timeout=d.timeout,
+            max_age=d.max_age,
+            expired=None if is_relay else d.expired,
+            prefetch=d.prefetch,
+            max_bytes=d.max_bytes,
+            held=d.held,
+            retries_hold_key=d.retries_hold_key,
+            limiter=limiter,
+            recorder=recorder,
+            dead_letter=putting_aside(subscription, partial(app.connection, d.broker)),
+            reachability=path.reachability,
+        )
+
+    return make_plan, durations

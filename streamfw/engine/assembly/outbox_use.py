@@ -1,0 +1,164 @@
+"""How an app uses its outbox: which publishes go through it, and the subscribers that send on what it stores."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+import msgspec
+
+from streamfw.broker import Broker, UnitOfWork
+from streamfw.brokerkit.option_errors import near, no_broker
+from streamfw.brokerkit.store.caller_unit import CallerUnit
+from streamfw.brokerkit.store.naming import APP_STORE, SET_STORE, store_named
+from streamfw.component import Component
+from streamfw.contracts.store.relays import RelayStore
+from streamfw.contracts.store.sql import SqlStore
+from streamfw.contracts.store.transactions import CallerTransactions, Transactions
+from streamfw.engine.publishing.path import PublishPath
+from streamfw.errors import Unsupported
+from streamfw.orm.current import OfHandler
+from streamfw.outbox.leftovers import Leftovers
+from streamfw.outbox.outbox import Outbox, OutboxUnit, common_source, queue_of, slot_options
+from streamfw.outbox.ownership import Origin, alias_mistakes, spelt, target_of
+from streamfw.outbox.relay import Relay
+from streamfw.outbox.sharing import queue_to
+from streamfw.outbox.store import OutboxSlots
+from streamfw.outbox.tracked import Tracked
+from streamfw.outbox.waiting import Waiting
+from streamfw.vocabulary.declaration import Declaration
+
+from .built import AppDeclaration
+from .components import components_among
+from .store_use import StoreUse
+from .table_routes import routes_of
+
+__all__ = ["OutboxUse"]
+
+
+class OutboxUse:
+    """The outbox of an app, or none. An app with a store has one."""
+
+    def __init__(self, app: AppDeclaration, brokers: Mapping[str, Broker], store: StoreUse) -> None:
+        outbox, self._forward, self.brokers, self._store = app.outbox, app.forward, brokers, store
+        self._connection = app.connection
+        self._named = outbox is not None and outbox.store is not APP_STORE
+        if outbox is None and store.name is not None:
+            outbox = Outbox()
+        if outbox is not None:
+            outbox = msgspec.structs.replace(outbox, store=store_named(outbox.store, store.name))
+            if not any(alias_mistakes(outbox.aliases)):
+                outbox = msgspec.structs.replace(outbox, aliases=(*outbox.aliases, *app.settings.outbox_aliases))
+        self._outbox = outbox
+        # The default broker is the store now. Only messages for its former addresses are in the outbox.
+        self._takes_over = store.name == "default" and bool(app.settings.outbox_aliases)
+        self._origins: dict[str, Origin] = {}
+        self._waiting: dict[str, Waiting] = {}
+
+    def attach(self, app: AppDeclaration, declared: Sequence[Declaration], paths: Mapping[str, PublishPath]) -> None:
+        """Tell the parts that store messages which app and brokers they work for."""
+        outbox, app_name = self._outbox or Outbox(), app.settings.name
+        stores = set() if self._outbox is None else {outbox.store}
+        trackers = [one for one in components_among(app.publish_middleware) if isinstance(one, Tracked)]
+        for tracked in trackers:
+            tracked.attach(app_name, stores, self._waiting)
+        for name, broker in self.brokers.items():
+            given = name in app.brokers or name in app.settings.brokers
+            used = (given and outbox.relay) or any(one.broker == name for one in declared)
+            target = target_of(broker, app_name) if used or broker.url != "memory://" else ""
+            paths[name].origin = self._origins[name] = Origin(app_name, target, outbox.group, outbox.relay)
+            paths[name].may_be_away |= bool(trackers) and name not in {*stores, *(one.store for one in trackers)}
+            if self._store.name is not None and self.of(name) is not None and not any(self.mistakes()):
+                paths[name].waiting = self._waiting[name] = self._waiting_for(name, outbox)
+        if self._takes_over and not any(self.mistakes()):
+            paths["default"].waiting = msgspec.structs.replace(self._waiting_for("default", outbox), takes_new=False)
+
+    def components(self) -> list[Component]:
+        """Return what reports faults that no relay sees: messages for a former default broker, and lacking slots."""
+        found = self._slot_health()
+        store = self.brokers["default"] if self._store.name == "default" and not self._takes_over else None
+        if store is not None and store.offers(RelayStore) and store.offers(SqlStore):
+            found.append(Leftovers(self._origins["default"].app))
+        return found
+
+    def _slot_health(self) -> list[Component]:
+        outbox, targets = self._outbox, [name for name in self.brokers if self.of(name)]
+        if outbox is None or not outbox.emit or not targets or any(self.mistakes()):
+            return []
+        store = self.brokers[outbox.store]
+        if not isinstance(store, OutboxSlots):
+            return []
+        for name in targets:
+            common_source(outbox, store, name)  # so that publishes know their slots, also without a relay
+        return [store.slot_health(outbox.store, [queue_of(name) for name in targets], outbox.group)]
+
+    def _waiting_for(self, name: str, outbox: Outbox) -> Waiting:
+        origin, queue, routes = self._origins[name], queue_of(name), routes_of(self.brokers[name])
+        if outbox.emit and self.brokers[outbox.store].offers(RelayStore):  # no relay reads the common table
+            queue = queue_to(queue, origin)
+        addresses = [one for one in spelt(outbox.aliases) if "://" in one]
+        return Waiting(outbox.store, queue, name, origin, addresses, lambda to: routes and routes.table_of(to))
+
+    def of(self, broker: str) -> Outbox | None:
+        """Return the outbox for messages to this broker. None if they are published there at once."""
+        outbox = self._outbox
+        if outbox is None or broker in (outbox.store, self._store.twin) or outbox.store not in self.brokers:
+            return None
+        return outbox
+
+    def caller_transactions(self, name: str) -> Callable[[object], UnitOfWork | None]:
+        """Return what finds the caller's transaction for ``using=``."""
+        outbox = self.of(name) if self._named or self._store.name is None or self._store.has_data_of(name) else None
+        store = self.brokers[name if outbox is None else outbox.store]
+        several = sum(isinstance(one, type(store)) for one in self.brokers.values()) > 1
+        offered = store if isinstance(store, CallerTransactions) else None
+
+        def transaction(connection: object) -> UnitOfWork | None:
+            if isinstance(connection, OfHandler):
+                connection = connection.for_app(self.brokers, self._connection, name)
+                if connection is None:
+                    return None
+            try:
+                unit = (offered or CallerTransactions.of(store)).caller_transaction(connection)
+            except Unsupported as error:
+                if offered is not None or self._store.name is not None:
+                    raise
+                raise Unsupported(f"{error}{SET_STORE}") from None
+            if several and isinstance(unit, CallerUnit):
+                unit.among_several = several
+            return (
+                unit
+                if outbox is None
+                else OutboxUnit(outbox, unit, name, self._origins.get(name), self._waiting.get(name))
+            )
+
+        return transaction
+
+    def mistakes(self) -> Iterator[str]:
+        """Yield what is wrong with it."""
+        outbox = self._outbox
+        if outbox is None:
+            return
+        yield from alias_mistakes(outbox.aliases)
+        store = self.brokers.get(outbox.store)
+        if (options := slot_options(outbox)) and not outbox.emit:
+            yield f"{next(iter(options))}= belongs to a replication slot: remove it, or set emit=True"
+        elif store is not None and isinstance(store, OutboxSlots):
+            yield from store.slot_mistakes(options)
+        if store is None:
+            yield f"{no_broker(outbox.store)}{near(outbox.store, self.brokers)}"
+        elif not store.offers(Transactions):
+            yield f"broker {outbox.store!r} has no transactions to store messages in{SET_STORE}"
+        elif self._store.name not in (None, outbox.store):
+            yield f"it is in {outbox.store!r}, but the store is {self._store.name!r}: write Outbox() without a name"
+        elif len(self.brokers) == 1 and self._store.name is None:
+            yield "there is no other broker: what is published to the store itself needs no outbox"
+
+    def relays(self) -> list[Declaration]:
+        """Return the subscribers that send on what is stored for each other broker."""
+        outbox = self._outbox
+        if outbox is None or not outbox.relay or any(self.mistakes()):
+            return []
+        store = self.brokers[outbox.store]
+        targets = [name for name in self.brokers if self.of(name) or (self._takes_over and name == "default")]
+        relays = [Relay(outbox, store, name, self._origins.get(name), self._forward) for name in targets]
+        return [declaration for relay in relays for declaration in relay.subscribers()]

@@ -1,0 +1,116 @@
+"""Decides what the store of an app supplies for each subscriber."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final
+
+import msgspec
+
+from streamfw.broker import Broker, Capabilities
+from streamfw.brokerkit.option_errors import near, no_broker
+from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.contracts.limits import RateStore
+from streamfw.contracts.store.marks import MarkStore
+from streamfw.contracts.store.schedules import ScheduleStore
+from streamfw.contracts.store.sql import SqlStore
+from streamfw.contracts.store.transactions import Transactions
+from streamfw.contracts.unique import UniqueMessages
+from streamfw.features.scheduling.schedule import Schedule
+from streamfw.features.shared.contracts import JournalStore
+from streamfw.features.shared.options import Shared
+from streamfw.inbox import Inbox
+from streamfw.jobs import Jobs
+from streamfw.memory.broker import MemoryBroker
+from streamfw.outbox.tracked import Tracked
+from streamfw.vocabulary.declaration import Declaration
+
+from .transactions import has_test_transaction, store_of
+
+__all__ = ["StoreUse", "store_mistakes"]
+
+_NEEDED: Final = (Transactions, MarkStore, ScheduleStore, RateStore, UniqueMessages)
+
+
+def store_mistakes(name: object, brokers: Mapping[str, Broker]) -> Iterator[str]:
+    """Yield what is wrong with the setting `store`. A value that may be a URL is not shown."""
+    able = [each for each, one in brokers.items() if all(map(one.offers, _NEEDED))]
+    example = 'write store = "db", and the URL of the database below [brokers.db]'
+    if not isinstance(name, str) or not name or any(sign in name for sign in ":/@="):
+        kind = "an empty name" if name == "" else "a URL or a path" if isinstance(name, str) else type(name).__name__
+        yield f"the name of one of the app's brokers is needed, not {kind}: {example}"
+    elif name not in brokers:
+        yield f"{no_broker(name)}{near(name, brokers)}"
+    elif name not in able:
+        others = f"name {' or '.join(map(repr, able))}" if able else example
+        yield f"broker {name!r} ({brokers[name].describe()}) is not on SQLite, Postgres or MySQL: {others}"
+
+
+class StoreUse:
+    """The store of one app.
+
+    - `name`: None without a store. If the broker ``default`` is the same database, it takes the store's place, and the
+      configured name is its `twin`. Not if the code names the store for a transaction or a component.
+    - `added`: the inbox, if a subscriber has got it.
+    """
+
+    def __init__(
+        self, name: str | None, brokers: Mapping[str, Broker], declared: Sequence[Declaration], parts: Sequence[object]
+    ) -> None:
+        """Give the store to those `parts` that name none: the outbox and the components."""
+        self._brokers, self.name = brokers, name
+        self.twin: str | None = None
+        unnamed = [one for one in parts if isinstance(one, Inbox | Tracked | Jobs)]
+        for one in unnamed:
+            one.use_store(None)  # an earlier build may have given it another
+        named = [getattr(one, "store", None) for one in parts] + [store_of(d) for d in declared]
+        if name is not None and name != "default" and name not in named and "default" in brokers:
+            store, default = brokers[name], brokers["default"]
+            if store.offers(SqlStore) and store.address() == default.address():
+                self.name, self.twin = "default", name
+        for one in unnamed:
+            one.use_store(self.name)
+        self.added: list[Inbox] = []
+
+    def has_data_of(self, broker: str) -> bool:
+        """Return whether the users of `broker` have their tables in the store. A database that the code names has its
+        own."""
+        own = broker != "default" and broker in self._brokers and self._brokers[broker].offers(SqlStore)
+        return self.name is not None and not own
+
+    def placed(self, d: Declaration) -> Declaration:
+        """Return periodic work on the store. Its publishers stay on the broker that it had."""
+        broker = self._brokers.get(d.broker) if isinstance(d.broker, str) else None
+        if self.name is None or broker is None or not isinstance(d.source, Schedule):
+            return d
+        if d.broker in (self.name, self.twin):
+            return msgspec.structs.replace(d, publishes_on="default")
+        if d.broker == "default" or not broker.offers(ScheduleStore):
+            return msgspec.structs.replace(d, broker=self.name, publishes_on=d.broker)
+        return d
+
+    def runs(self, d: Declaration, capabilities: Capabilities) -> bool:
+        """Return whether ``transactional=True`` means a transaction of the store, beside the source."""
+        if self.name is None:
+            return False
+        broker = self._brokers[d.broker]
+        if not capabilities.transactions or (isinstance(broker, MemoryBroker) and not has_test_transaction(broker)):
+            return True
+        return d.broker != self.name and self.has_data_of(d.broker) and not isinstance(d.source, QueueTable)
+
+    def in_transaction(self, d: Declaration, middleware: Sequence[object]) -> Declaration:
+        """Return `d` in a transaction of the store. It gets an inbox, unless `middleware` has one in the store."""
+        assert self.name is not None
+        d = msgspec.structs.replace(d, transactional=self.name, marked=True)
+        if any(isinstance(one, Inbox) and one.store == self.name for one in middleware):
+            return d
+        if not self.added:
+            self.added.append(Inbox(self.name))
+            if isinstance(self._brokers[self.name], MemoryBroker):  # a test's clock would stop for each removal
+                self.added[0].prunes_every = 3600.0
+        return msgspec.structs.replace(d, inbox=self.added[0])
+
+    def give_journal(self, source: Shared, broker: str) -> None:
+        """Name the store in a `Shared` that has none, if its log's broker keeps no journals."""
+        if source.store is None and not self._brokers[broker].offers(JournalStore):
+            source.store = self.name

@@ -1,0 +1,31 @@
+"""Makes the tables of an app's subscribers and publishers routes of their brokers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from streamfw.broker import Broker
+from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.brokerkit.own_tables.routes import RoutesTables, TableRoutes
+
+__all__ = ["route_publisher", "route_subscriber", "routes_of"]
+
+
+def routes_of(broker: Broker | None) -> TableRoutes | None:
+    """Return the routes of a broker. None: it cannot have any."""
+    return broker.routes if isinstance(broker, RoutesTables) else None
+
+
+def route_subscriber(broker: Broker | None, source: object) -> Iterator[str]:
+    """Add the route for a subscriber's source, and yield mistakes. The broker reports those of the table itself."""
+    routes = routes_of(broker)
+    if routes is not None and isinstance(source, QueueTable) and not source.mistakes():
+        yield from filter(None, [routes.add(source)])
+
+
+def route_publisher(broker: Broker, table: QueueTable) -> Iterator[str]:
+    """Add the route for a publisher's table, and yield mistakes."""
+    if routes_of(broker) is None:
+        yield f"{broker.describe()} has no tables to publish into: name a database with broker=, or set `store`"
+    yield from table.mistakes()
+    yield from route_subscriber(broker, table)

@@ -1,0 +1,61 @@
+"""Recognises sessions of SQLAlchemy in annotations, without importing it."""
+
+from __future__ import annotations
+
+import inspect
+import types
+import typing
+from contextlib import suppress
+from functools import partial
+from typing import Annotated, get_args, get_origin
+
+from streamfw.util.functions import function_of
+from streamfw.vocabulary.declaration import Declaration
+from streamfw.vocabulary.parameters import UnitConnection
+
+from .providers import Provider, dependency_in
+
+__all__ = ["class_of", "session_base", "session_in", "sessions_of"]
+
+
+def class_of(hint: object) -> type | None:
+    """Return the class in ``T``, ``T[..]`` or ``T | None``. None for other annotations."""
+    kind = _required(hint)
+    kind = get_origin(kind) or kind
+    return kind if isinstance(kind, type) and kind not in (types.UnionType, Annotated) else None
+
+
+def _required(hint: object) -> object:
+    parts = set(get_args(hint)) - {type(None)} if get_origin(hint) in (typing.Union, types.UnionType) else set()
+    return parts.pop() if len(parts) == 1 else hint
+
+
+def session_base(kind: type | None) -> str | None:
+    """Return ``AsyncSession`` or ``Session`` for those classes and their subclasses."""
+    names = (base.__name__ for base in (kind or object).__mro__ if base.__module__.startswith("sqlalchemy."))
+    return next((name for name in names if name in ("AsyncSession", "Session")), None)
+
+
+def session_in(hint: object) -> type | None:
+    """Return the class of the session that an annotation asks the transaction for. One with another marker, such as
+    `State`, has another origin."""
+    hint = _required(hint)
+    if get_origin(hint) is Annotated:
+        hint, *markers = get_args(hint)
+        if not any(one is UnitConnection or isinstance(one, UnitConnection) for one in markers):
+            return None
+    return kind if session_base(kind := class_of(hint)) else None
+
+
+def sessions_of(d: Declaration) -> list[type]:
+    """Return the classes of the sessions that a handler and its providers take."""
+    given = ("return", *(d.handler.keywords if isinstance(d.handler, partial) else ()))
+    asked: list[object] = []
+    with suppress(Exception):  # reported with the parameters
+        hints = typing.get_type_hints(function_of(d.handler), include_extras=True)
+        asked += [hint for name, hint in hints.items() if name not in given]
+        uses = [(hints.get(name), one.default) for name, one in inspect.signature(d.handler).parameters.items()]
+        for hint, default in (*uses, *((one, one) for one in d.dependencies or ())):
+            if not session_in(hint) and (marker := dependency_in(hint, default)) is not None:
+                asked += [wanted for one in Provider(marker, hint).walk() for _, wanted in one.asks]
+    return [kind for hint in asked if (kind := session_in(hint))]

@@ -1,0 +1,102 @@
+"""Functions around a compiled call, created at build."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from streamfw.broker import Connection, Delivery, Subscription
+from streamfw.engine.publishing.path import send
+from streamfw.engine.publishing.publisher import Publisher
+from streamfw.errors import Rejected, TooLarge
+from streamfw.message import LEFT_OUT, Outgoing, dead_letter_headers, lightened
+from streamfw.outcome import DeadLetter, is_outcome
+from streamfw.util.printable import one_line
+from streamfw.vocabulary.middleware import Call
+
+__all__ = ["dead_letter_of", "in_a_task", "publishing", "putting_aside"]
+
+log = logging.getLogger("streamfw")
+
+
+def publishing(call: Call, publisher: Publisher[Any]) -> Call:
+    """Return `call` so that its value is published before the message is acknowledged."""
+
+    async def call_and_publish(message: Any) -> Any:
+        result = await call(message)
+        if result is not None and not is_outcome(result):
+            try:
+                if message.key is not None and (path := publisher._bound()).routes is not None:
+                    await publisher.publish(result, key=path.inherited_key(publisher.name, result, message.key))
+                else:
+                    await publisher.publish(result, key=message.key)
+            except Rejected as error:
+                error.was_returned = True
+                raise
+        return result  # middleware gets the handler's result
+
+    return call_and_publish
+
+
+def in_a_task(call: Call) -> Call:
+    """Return `call` in its own task, for libraries that bind a scope to the current task."""
+
+    async def call_in_a_task(message: Any) -> Any:
+        async def run() -> Any:
+            return await call(message)
+
+        return await asyncio.get_running_loop().create_task(run())
+
+    return call_in_a_task
+
+
+def putting_aside(
+    subscription: Subscription, connection: Callable[[], Connection]
+) -> Callable[[Delivery, DeadLetter], Awaitable[None]] | None:
+    """Return the function that publishes a dead letter, for brokers that do not move it themselves. None: dead letters
+    are discarded."""
+    target = subscription.dead_letter
+    if target is None:
+        return None
+
+    async def put_aside(delivery: Delivery, outcome: DeadLetter) -> None:
+        letter = whole = dead_letter_of(delivery, outcome, target, subscription.group)
+        while True:
+            try:
+                await send(connection(), letter)
+            except TooLarge as error:
+                lighter = lightened(letter, error.headers_over) if error.headers_over else None
+                if lighter is None:
+                    raise
+                letter = lighter
+                continue
+            if letter is not whole:
+                text = "the dead letter of message %s in %r goes without headers that make it too large: %s"
+                log.warning(text, one_line(delivery.message_id), target, one_line(letter.headers[LEFT_OUT]))
+            return
+
+    return put_aside
+
+
+def dead_letter_of(delivery: Delivery, outcome: DeadLetter, target: str, group: str) -> Outgoing:
+    """Return the dead letter of a delivery: its body and headers, the error, and the origin."""
+    headers = dead_letter_headers(
+        delivery.headers,
+        outcome.reason,
+        outcome.error_type,
+        delivery.name,
+        group,
+        delivery.attempt,
+        delivery.origin_headers(),
+        outcome.details,
+    )
+    return Outgoing(
+        name=target,
+        body=delivery.stored_body(),
+        message_id=delivery.message_id,
+        key=delivery.key,
+        headers=headers,
+        stored=True,
+    )

@@ -1,0 +1,100 @@
+"""A publisher for one type of payload and one name."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Generic, TypeVar, Unpack
+
+from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.deprecated.members import renamed_argument
+from streamfw.errors import NotRunning, PublishError
+from streamfw.message import IfWaiting, Placed
+
+from .path import PublishOptions, PublishPath
+
+__all__ = ["Publisher"]
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+
+class Publisher(Generic[T]):
+    """Publishes one type of payload to one name.
+
+    As a parameter of a handler, it publishes on the handler's broker: ``receipts: Annotated[Publisher[Receipt],
+    "receipts"]``. For another of the app's brokers, a publisher stands in the place of the name:
+    ``Annotated[Publisher[Receipt], Publisher("receipts", broker="events")]``.
+
+    Outside handlers, create one and give it to the app: ``receipts = Publisher[Receipt]("receipts")``,
+    ``App(ship, publishers=[receipts])``.
+
+    A `QueueTable` in the place of the name publishes into that table: ``Publisher[EmailJob](table)``.
+
+    With `requests`, it is used for `request`, so `App.build` refuses a broker without replies.
+    """
+
+    __slots__ = ("__orig_class__", "_publish_path", "broker", "name", "requests", "table")  # typing sets the first
+
+    def __init__(self, name: str | QueueTable, *, broker: str = "default", requests: bool = False) -> None:
+        self.table = name if isinstance(name, QueueTable) else None
+        self.name = name.name if isinstance(name, QueueTable) else name
+        self.broker = broker
+        self.requests = requests
+        self._publish_path: PublishPath | None = None
+
+    @renamed_argument("outlet", "path")
+    def bind(self, path: PublishPath) -> None:
+        """Set where it publishes. The app does that at build."""
+        self._publish_path = path
+
+    def _bound(self) -> PublishPath:
+        if self._publish_path is None:
+            raise NotRunning(f"publisher of {self.name!r} belongs to no app: App(.., publishers=[it])")
+        return self._publish_path
+
+    async def publish(self, payload: T, **options: Unpack[PublishOptions]) -> str:
+        """Publish `payload`. Return its message id when the broker has accepted it.
+
+        See `PublishOptions`. Concurrent publishes are sent together. Raises `PublishError` or `NotRunning`, and
+        `ValueError` or `TypeError` for malformed options.
+        """
+        return await self._bound().publish(self.name, payload, **options)
+
+    async def publish_many(
+        self,
+        payloads: Iterable[T],
+        *,
+        key_of: Callable[[T], str | None] | None = None,
+        **options: Unpack[PublishOptions],
+    ) -> list[str | PublishError]:
+        """Publish many payloads together. Return one answer per payload, in order: its message id, or its error.
+
+        `key_of`: returns the key of a payload. The other options apply to all. Raises `NotRunning`, and `ValueError` or
+        `TypeError` for malformed options.
+        """
+        return await self._bound().publish_many(self.name, payloads, key_of, options)
+
+    async def publish_unique(
+        self,
+        payload: T,
+        unique_key: str,
+        *,
+        if_waiting: IfWaiting = "keep",
+        window: float = 0.0,
+        **options: Unpack[PublishOptions],
+    ) -> Placed:
+        """Publish `payload`, unless a message with this key waits. See `App.publish_unique`."""
+        return await self._bound().publish_unique(self.name, payload, unique_key, if_waiting, window, options)
+
+    async def request(
+        self, payload: T, reply: type[R], *, timeout: float = 30.0, **options: Unpack[PublishOptions]
+    ) -> R:
+        """Publish `payload`, and return the reply of its handler, decoded as `reply`.
+
+        Many requests may wait at the same time. Raises `ReplyTimeout` after `timeout` seconds (a later answer is
+        counted and dropped), `DecodeError`, `PublishError`, and `Unsupported` on brokers without replies.
+        """
+        return await self._bound().request(self.name, payload, reply, timeout, **options)
+
+    def __repr__(self) -> str:
+        return f"Publisher({self.name!r}, broker={self.broker!r})"

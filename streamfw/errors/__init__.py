@@ -1,0 +1,328 @@
+"""Every error that streamfw raises on purpose.
+
+    StreamError
+    ├── ConfigError              a key of the configuration, named by its path
+    ├── BuildError               one mistake that `App.build()` found; they come together in an ExceptionGroup
+    ├── CommandError             a command, or the parent of worker processes, cannot do its job
+    ├── NotRunning               the app, or what hangs on it, is used while it does not run
+    ├── Unsupported              the broker has no such thing, and says so instead of pretending
+    ├── ReplyTimeout             nobody answered a request in time (also a TimeoutError)
+    ├── BrokerError              the connection or what it opened
+    │   ├── BrokerUnavailable    transient: the runtime tries again
+    │   ├── BrokerRefused        terminal: credentials, a missing table, a version; the app stops
+    │   │   ├── UnknownRefusal   an answer that no list names: an outage, once the broker has connected
+    │   │   └── NotPutBack       dead letters that have no way back to their group
+    │   └── BrokerClosed         a handle that was kept past its connection
+    ├── PublishError             one message was not accepted (answered for each message)
+    │   ├── Unroutable           nobody would ever get it
+    │   ├── Rejected             the broker cannot take this message as it is
+    │   │   ├── TooLarge
+    │   │   └── Duplicate        a unique message waits already
+    │   ├── Blocked              the broker takes nothing now, or a queue does not
+    │   ├── Unavailable          it was surely not stored: the broker could not be reached
+    │   └── OutcomeUnknown       it may be stored: publish again with the same message id
+    ├── SettleError              one settlement changed nothing (answered for each delivery)
+    │   ├── LeaseLost
+    │   ├── SettleBlocked        something on the server holds the message: the runtime settles it again
+    │   ├── StaleDelivery        of a channel that is gone
+    │   └── PartitionRevoked
+    ├── MessageError             a message that never reaches its handler
+    │   ├── DecodeError
+    │   └── ArgumentError        a header or another argument of the handler
+    ├── CodecUnavailable         raised by a codec: its schema registry is away; the message waits
+    ├── PartialFailure           raised by a batch handler: these elements failed
+    └── WorkerDied               the process that a handler ran in ended (run_in="process")
+
+Messages of errors never hold a password: URLs are shown by `redact`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, ClassVar
+
+from streamfw.util.printable import one_line
+
+if TYPE_CHECKING:
+    from streamfw.message.delivery import Delivery
+
+__all__ = [
+    "ArgumentError",
+    "Blocked",
+    "BrokerClosed",
+    "BrokerError",
+    "BrokerRefused",
+    "BrokerUnavailable",
+    "BuildError",
+    "CodecUnavailable",
+    "CommandError",
+    "ConfigError",
+    "DecodeError",
+    "Duplicate",
+    "LeaseLost",
+    "MessageError",
+    "NotPutBack",
+    "NotRunning",
+    "OutcomeUnknown",
+    "PartialFailure",
+    "PartitionRevoked",
+    "PublishError",
+    "Rejected",
+    "ReplyTimeout",
+    "SettleBlocked",
+    "SettleError",
+    "StaleDelivery",
+    "StreamError",
+    "TooLarge",
+    "Unavailable",
+    "UnknownRefusal",
+    "Unroutable",
+    "Unsupported",
+    "WorkerDied",
+    "redact",
+]
+
+
+class StreamError(Exception):
+    """The base class of all errors of streamfw. Each says what happened, where, and what to do."""
+
+
+class ConfigError(StreamError):
+    """A wrong key or value in the configuration.
+
+    `path` is the path of the key in ``streamfw.toml``, for example ``brokers.default.url``.
+    """
+
+    def __init__(self, path: str, message: str) -> None:
+        super().__init__(f"{path}: {message}")
+        self.path = path
+
+
+class BuildError(StreamError):
+    """One mistake in the application, found by `App.build()` before anything ran.
+
+    `where` names the subscriber, publisher or broker. `location` is the file and line of its handler, if there is one.
+    """
+
+    def __init__(self, where: str, message: str, location: str = "") -> None:
+        super().__init__(f"{where}: {message}")
+        self.where, self.location = where, location
+
+
+def located(error: BaseException) -> str:
+    """Return the text of an error, with the file and line of the handler on a second line if they are known."""
+    location = getattr(error, "location", "")
+    return f"{error}\n     at {location}" if location else str(error)
+
+
+class CommandError(StreamError):
+    """A command or the parent of worker processes cannot do its job."""
+
+
+class NotRunning(StreamError):
+    """The app is not running."""
+
+
+class Unsupported(StreamError):
+    """The broker does not support this. Nothing was done."""
+
+
+class ReplyTimeout(StreamError, TimeoutError):
+    """A request was not answered in time. It may have been handled. A late answer is counted and dropped."""
+
+
+class BrokerError(StreamError):
+    """A connection or one of its sources failed.
+
+    If `transient`, retrying can help, and the runtime reopens the source. Otherwise it stops the app.
+    `of_rights`: the user lacks a right, so no message is at fault. `of_data`: a constraint or a trigger has refused
+    what was written, and the driver's error is the cause.
+    """
+
+    transient: ClassVar[bool] = False
+    of_rights = of_data = False
+
+
+class BrokerUnavailable(BrokerError):
+    """The server cannot be reached, or has closed the connection. Retrying can help."""
+
+    transient = True
+
+
+class BrokerRefused(BrokerError):
+    """The server refuses, and retrying cannot help."""
+
+
+class UnknownRefusal(BrokerUnavailable, BrokerRefused):
+    """The server answers with an error that its back end lists neither as permanent nor as passing.
+
+    Proxies and new versions have errors of their own, so it is transient. Only `Broker.connect` takes it as permanent,
+    because nothing has worked yet. One message may be its cause, so code that divides refused work catches it too.
+    """
+
+
+class NotPutBack(BrokerRefused):
+    """Some dead letters cannot be returned to their group alone. The `done` others were put back."""
+
+    def __init__(self, message: str, done: int) -> None:
+        super().__init__(message)
+        self.done = done
+
+
+class BrokerClosed(BrokerError):
+    """The connection was closed."""
+
+
+class PublishError(StreamError):
+    """The broker did not accept a message. `name` is its destination, `message_id` its id."""
+
+    def __init__(self, message: str, *, name: str = "", message_id: str = "") -> None:
+        where = f" (message {one_line(message_id)} to {name!r})" if message_id else ""
+        super().__init__(message + where)
+        self.name = name
+        self.message_id = message_id
+
+
+class Unroutable(PublishError):
+    """No queue takes this message, and the broker does not keep it for later subscribers."""
+
+
+class Rejected(PublishError):
+    """The broker can never accept this message as it is.
+
+    `was_returned`: a handler returned it, as a reply or with ``publishes=``. Retrying the handler cannot help, so its
+    message becomes a dead letter.
+    """
+
+    was_returned = False
+
+
+class Duplicate(Rejected):
+    """A message with this unique key waits already, and the new one was to be refused then."""
+
+
+class TooLarge(Rejected):
+    """The message exceeds the broker's limit. `headers_over`: the number of bytes by which its headers are too large.
+    0: its body alone is too large."""
+
+    def __init__(self, message: str, *, name: str = "", message_id: str = "", headers_over: int = 0) -> None:
+        super().__init__(message, name=name, message_id=message_id)
+        self.headers_over = headers_over
+
+
+class Blocked(PublishError):
+    """The broker accepts no messages at present, because of an alarm or a full queue. The message was not stored. If
+    the name leads to several queues and one is full, the others may have it.
+
+    `of_queue`: only a queue of this name is the reason, so the broker may accept other names.
+    """
+
+    of_queue = False
+
+
+class Unavailable(PublishError):
+    """The broker could not be reached. The message was not stored."""
+
+
+class OutcomeUnknown(PublishError):
+    """The connection broke before the answer came. The message may be stored.
+
+    Publish it again with the same ``message_id``. An inbox at the consumer removes the duplicate.
+    """
+
+
+class SettleError(StreamError):
+    """A settlement had no effect, because the delivery no longer belongs to this process. Another one gets the
+    message."""
+
+    def __init__(self, delivery: Delivery, message: str) -> None:
+        identity = one_line(delivery.message_id)
+        super().__init__(f"{message} (message {identity} of {delivery.name!r}, attempt {delivery.attempt})")
+        self.delivery = delivery
+
+
+class LeaseLost(SettleError):
+    """The lease expired before the settlement. The message is delivered again."""
+
+
+class SettleBlocked(SettleError):
+    """Something on the server holds the message for now, for example a lock. The delivery still belongs to this
+    process, and the runtime settles it again after a pause."""
+
+
+class StaleDelivery(SettleError):
+    """The delivery belongs to a closed channel or connection."""
+
+
+class PartitionRevoked(SettleError):
+    """The partition moved to another member of the consumer group."""
+
+
+class MessageError(StreamError):
+    """The message cannot be passed to its handler. It becomes a dead letter with its raw bytes."""
+
+
+class DecodeError(MessageError):
+    """The body does not fit the handler's annotation."""
+
+
+class ArgumentError(MessageError):
+    """An argument of the handler other than the body, such as a header, is missing or malformed."""
+
+
+class CodecUnavailable(StreamError):
+    """Raise it in a codec that cannot work now, for example because its schema registry is unreachable.
+
+    The message is tried again about once per second, without using an attempt, and health names the reason. A publish
+    raises `Unavailable`.
+    """
+
+
+class PartialFailure(StreamError):
+    """Raise it in a batch handler to fail some elements: ``PartialFailure({index: error})``.
+
+    The failure policy is applied to these elements. All others are acknowledged.
+    """
+
+    def __init__(self, errors: Mapping[int, BaseException]) -> None:
+        super().__init__(f"{len(errors)} elements of the batch failed: {dict(list(errors.items())[:3])!r}")
+        self.errors = dict(errors)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return PartialFailure, (self.errors,)
+
+
+class WorkerDied(StreamError):
+    """The process of a handler (``run_in="process"``) ended before the handler did. It was killed, ran out of memory,
+    or crashed. This counts as a failure of its message."""
+
+
+def redact(url: str) -> str:
+    """Return `url` without password and query, for errors and descriptions.
+
+    An unencoded password may contain "/", "#" or "?". So everything up to the last "@" counts as password. In
+    ``name:word`` without "@", only a number is a port. Settings such as `` password=..`` or ``;Key=..`` are cut off.
+    Text that does not begin with a scheme may be a secret as a whole, and becomes ``***``.
+    """
+    if not re.match(r"[\s\"']*[\w+.-]+://", url):
+        return "***" if url else ""
+    scheme, separator, rest = url.partition("://")
+    plain = _without_query(rest)
+    if "@" not in plain and not _QUERY.match(rest, len(plain)):
+        plain = rest
+    login, at, place = plain.rpartition("@")
+    place = _without_query(place)
+    hosts, slash, path = place.partition("/")
+    if not all(_PORTED.fullmatch(host) for host in hosts.split(",")):
+        hosts, slash, path = hosts.partition(":")[0], "", ""
+    shown = f"{scheme}{separator}{login.partition(':')[0]}{at}{hosts}{slash}{path}"
+    return re.split(r"[\s;&,]\w+ ?=", shown, maxsplit=1)[0].strip(" \r\n\"'")
+
+
+_QUERY = re.compile(r"\?[a-zA-Z_]+=")
+_PORTED = re.compile(r"(\[[^]]*\]|[^:]*)(:\d*)?")
+
+
+def _without_query(url: str) -> str:
+    return re.split("[?#]", url, maxsplit=1)[0]

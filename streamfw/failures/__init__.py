@@ -1,1 +1,0 @@
-"""The errors of handlers as text, for the log and for dead letters."""

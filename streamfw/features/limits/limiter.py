@@ -1,0 +1,363 @@
+"""Keeps the limits of a subscriber; see `Limit`.
+
+Theory of operation
+    Each limit is a *gate*, which knows how many handlers run, or when the last ones began. For limits of the whole
+    subscriber, a worker waits before its handler begins. So no more messages are fetched than can be handled soon.
+    For limits of a key, the message waits instead, and its worker takes another one. A handler passes all
+    its gates at the moment it begins, so a wait for one limit uses up nothing of another.
+
+    If a limit holds over several processes, the source says how many permits this one has (`Permits`). Rates
+    are also stored (`Reservations`), and so are the kinds of limits that the source cannot divide.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import chain, islice
+from typing import Any
+
+from streamfw.broker import Delivery, Subscription
+from streamfw.brokerkit.signal import Signal
+from streamfw.contracts.limits import Limit, LimitKind
+from streamfw.contracts.slot import SLOT, Slot
+from streamfw.outcome import NotYet
+from streamfw.vocabulary.middleware import Call
+
+from .gate import Gate
+from .reservations import MOST, Reservations
+
+__all__ = ["Limiter", "limited"]
+
+_PARKED = 3600.0  # seconds after which a parked message looks again by itself
+_INTERRUPTED = 0.05  # seconds until a message whose worker had to stop waiting is tried again
+_MANY = 1000  # keys from which unused ones are looked for
+_CALLED = 1.0  # seconds after which a resumed message may have left the process, so the next one is resumed
+_SOON = 0.25  # seconds of work whose keys are reserved together
+_AWAY, _LONGEST_AWAY, _APART = 1.0, 300.0, 0.005  # seconds; see `Limiter.send_away`
+_INSTANT = 1e-6  # the shortest timer
+
+
+class _Key:
+    """The gates of one key, and its waiting messages. `called` was resumed and has not begun yet."""
+
+    __slots__ = ("away_until", "begun_at", "called", "gates", "parked", "timer")
+
+    def __init__(self, name: str, limits: Iterable[Limit], is_stored: Callable[[Limit], bool]) -> None:
+        self.gates = [Gate(limit, name, is_stored(limit)) for limit in limits]
+        self.parked: OrderedDict[int, Delivery] = OrderedDict()
+        self.called: Delivery | None = None
+        self.timer: asyncio.TimerHandle | None = None
+        self.begun_at = self.away_until = -math.inf
+
+
+class Limiter:
+    """The limits of one subscriber, also over a pause. It is the `Permits` of its source, except for the kinds
+    `in_store`, which `reservations` alone keeps. They may also take over the limits of the group; see `connect`."""
+
+    def __init__(
+        self, limits: Sequence[Limit], reservations: Reservations | None = None, in_store: Collection[LimitKind] = ()
+    ) -> None:
+        self._shared = reservations.shared if reservations is not None else {}
+        limits, self._in_store = _strictest(limits, self._shared), in_store
+        self._of_keys = [limit for limit in limits if limit.by == "key"]
+        self._gates = [Gate(limit, None, self._is_stored(limit)) for limit in limits if limit.by is None]
+        counts = [limit.count for limit in limits if limit.kind == "group"]
+        self.total = min(counts) if counts and "group" not in in_store else None
+        self.by_key = "key" not in in_store and any(limit.kind == "key" for limit in limits)
+        self._of_group = [gate for gate in self._gates if gate.limit.kind and self.total is not None]
+        stores = self._of_group or any(self._is_stored(one) or one.is_shared_rate for one in limits)
+        self._reservations = reservations if stores else None
+        self._stored: Reservations | None = None  # the same, if it has a store
+        self._resume: Callable[[Delivery], bool] = lambda message: False
+        self._upcoming: Callable[[], Iterable[Delivery]] = tuple
+        self._keys: dict[str, _Key] = {}
+        self._many = _MANY
+        self._line: OrderedDict[Signal, Delivery | None] = OrderedDict()  # the workers that wait
+        self._recent: deque[float] = deque(maxlen=MOST)  # the last begins
+        self._away: Counter[int] = Counter()  # messages at their source, by the monotonic second of their return
+        self._open = True
+        self.deadline = math.inf  # of a drain, by the loop's clock; no worker waits for a rate beyond it
+
+    def caps(self, workers: int) -> bool:
+        """Return whether a limit for each process would let no further worker run."""
+        limits = [gate.limit for gate in self._gates]
+        return any(one.each_process and one.per is None and one.count <= workers for one in limits)
+
+    def _is_stored(self, limit: Limit) -> bool:
+        return limit.kind in self._in_store or id(limit) in self._shared
+
+    # -- for the pump
+
+    async def connect(self, subscription: Subscription) -> None:
+        """Find the store of the rates, before the source opens. If the group's limits can be reserved, the source gets
+        no `total` to divide. Raises `BrokerError`."""
+        if self._reservations is None:
+            return
+        found = await self._reservations.open(subscription, needed=bool(self._in_store))
+        if self.total is not None and await self._reservations.take_over(subscription, self._of_group):
+            self.total = None
+        reserves = bool(self._of_group) and self.total is None
+        self._stored = self._reservations if found or reserves else None
+
+    def open(self, resume: Callable[[Delivery], bool], upcoming: Callable[[], Iterable[Delivery]] = tuple) -> None:
+        """Begin. `resume` continues with a message that waits. It returns False if the message is gone. `upcoming`
+        returns the messages that workers take next."""
+        self._resume, self._upcoming, self._open = resume, upcoming, True
+        self.deadline = math.inf
+
+    async def close(self) -> None:
+        """Forget the waiting messages, and give unused reservations back. Raises `BrokerError`."""
+        for key in self._keys.values():
+            key.parked.clear()
+            self._call_next(key)
+        if self._stored is not None:
+            await self._stored.close(chain(self._gates, *(key.gates for key in self._keys.values())))
+
+    @property
+    def trouble(self) -> str | None:
+        """The reason why workers wait for the store of the rates."""
+        return self._stored.trouble.text if self._stored is not None and self._line else None
+
+    @property
+    def in_line(self) -> int:
+        """The number of messages that wait for a limit outside of the lanes: with a worker, or at their source."""
+        now = time.monotonic()
+        return len(self._line) + sum([count for second, count in list(self._away.items()) if second > now])
+
+    @property
+    def share_is_used(self) -> bool:
+        """Whether a further message would wait for a limit, while another process might begin it."""
+        now = asyncio.get_running_loop().time()
+        shares = [gate for gate in self._gates if gate.limit.each_process or gate.count < gate.limit.count]
+        if any(gate.used(now) + len(self._line) >= gate.count for gate in shares):
+            return True
+        return bool(self._line) and any(gate.refused_until > now for gate in self._of_group)
+
+    def interrupt(self, close: bool = False) -> None:
+        """Let no worker wait, because the pump is held. `close`: nor later ones."""
+        self._open = not close
+        line, self._line = self._line, OrderedDict()
+        for waiting in line:
+            waiting.set()
+
+    def send_away(self, message: Delivery) -> float:
+        """Forget a waiting message that goes back to its source, and return its pause there.
+
+        It is short, because a deploy may raise the limit. The messages of a key come back one after another, at about
+        the pace of the key.
+        """
+        if message.key is None or (key := self._keys.get(message.key)) is None:
+            return _AWAY
+        now = asyncio.get_running_loop().time()
+        key.parked.pop(id(message), None)
+        pause = max(_AWAY, _timed_pause(key.gates, now), key.away_until - now + min(_APART, now - key.begun_at))
+        key.away_until = now + min(pause, _LONGEST_AWAY)
+        self._count_away(key.away_until - now)
+        return math.ceil(4 * (key.away_until - now)) / 4  # equal pauses can share a statement
+
+    def _count_away(self, pause: float) -> None:
+        now = time.monotonic()
+        if (second := int(now + pause)) not in self._away:
+            self._away = Counter({later: count for later, count in self._away.items() if later > now})
+        self._away[second] += 1
+
+    def forget(self, message: Delivery) -> None:
+        """Resume the next message of a key at once, if the resumed one will never begin."""
+        if message.key is not None and (key := self._keys.get(message.key)) is not None and key.called is message:
+            self._call_next(key)
+
+    def waits_long(self, message: Delivery) -> bool:
+        """Return whether the rate of its key keeps a message waiting for more than a second."""
+        key = self._keys.get(message.key) if message.key is not None else None
+        return key is not None and _timed_pause(key.gates, asyncio.get_running_loop().time()) > _AWAY
+
+    # -- for the source; see `Permits`
+
+    @property
+    def in_use(self) -> int:
+        """See `Permits.in_use`."""
+        now, total = asyncio.get_running_loop().time(), self.total or 0
+        return max(
+            (math.ceil(gate.used(now) * total / gate.limit.count) for gate in self._gates if gate.limit.kind), default=0
+        )
+
+    def allow(self, count: int) -> None:
+        """See `Permits.allow`."""
+        assert self.total is not None
+        for gate in self._gates:
+            if gate.limit.kind:
+                gate.count = gate.limit.count * count // self.total
+        self._wake()
+
+    # -- for the workers
+
+    async def enter(self, message: Delivery | None = None, slot: Slot | None = None) -> bool:
+        """Wait in line until the handler may begin. Return False if the wait was interrupted, if the message has to
+        wait for its key, or if the deadline of the worker's `slot` has passed."""
+        clock = asyncio.get_running_loop().time
+        if not self._open and self._gates:  # with limits of keys alone, a drain can finish what holds a log back
+            return False
+        waiting = Signal()
+        self._line[waiting] = message
+        try:
+            while waiting in self._line:
+                if slot is not None and slot.deadline and slot.waited_too_long():
+                    return False
+                now = clock()
+                key = self._key_of(message, now)
+                if key is not None and _pause(key.gates, now) > 0:
+                    return False
+                gates = self._gates if key is None else self._gates + key.gates
+                if not gates:
+                    return True
+                pause = _pause(self._gates, now) if next(iter(self._line)) is waiting else math.inf
+                if self.deadline < now + pause < math.inf:
+                    return False
+                if pause > 0:
+                    await (waiting.wait() if pause == math.inf else waiting.wait_for(max(pause, _INSTANT)))
+                elif self._stored is not None and any(gate.needs_reservation(now) for gate in gates):
+                    if not self._open and self._stored.trouble.text:
+                        return False
+                    self._stored.request(self._to_reserve, self._wake)
+                    await waiting.wait()
+                else:
+                    for gate in gates:
+                        gate.begin(now)
+                    if key is not None:
+                        self._recent.append(now)
+                        key.begun_at = now
+                        key.parked.pop(id(message), None)
+                        self._call_next(key)
+                    return True
+            return False
+        finally:
+            self._line.pop(waiting, None)
+            self._wake()
+
+    def park(self, message: Delivery) -> float:
+        """Return the seconds that a message waits after `enter` has refused it. Its key resumes it earlier."""
+        now = asyncio.get_running_loop().time()
+        key = self._key_of(message, now)
+        if key is None or not self._open or _pause(key.gates, now) <= 0:
+            return _INTERRUPTED
+        key.parked[id(message)] = message
+        if key.called is message:
+            key.parked.move_to_end(id(message), last=False)
+        key.called = None
+        self._call_in(key, _pause(key.gates, now))
+        return _PARKED
+
+    def leave(self, message: Delivery | None = None) -> None:
+        """Note that a handler has ended."""
+        for gate in self._gates:
+            gate.end()
+        self._wake()
+        if (key := self._key_of(message, asyncio.get_running_loop().time())) is not None:
+            for gate in key.gates:
+                gate.end()
+            if key.called is None:
+                self._call_next(key)
+
+    def _wake(self) -> None:
+        if self._line:
+            next(iter(self._line)).set()
+
+    # -- keys
+
+    def _key_of(self, message: Delivery | None, now: float) -> _Key | None:
+        if not self._of_keys or message is None or message.key is None:
+            return None
+        key = self._keys.get(message.key)
+        if key is None:
+            if len(self._keys) >= self._many:
+                self._keys = {name: one for name, one in self._keys.items() if _is_used(one, now)}
+                self._many = _MANY + 2 * len(self._keys)
+            key = self._keys[message.key] = _Key(message.key, self._of_keys, self._is_stored)
+        return key
+
+    def _call_next(self, key: _Key) -> None:
+        """Resume the first waiting message of a key, as soon as its gates allow that."""
+        key.called = None
+        pause = _pause(key.gates, asyncio.get_running_loop().time())
+        while pause <= 0 and key.parked:
+            _, message = key.parked.popitem(last=False)
+            if self._resume(message):
+                key.called, pause = message, _CALLED
+        self._call_in(key, pause)
+
+    def _call_in(self, key: _Key, pause: float) -> None:
+        if key.timer is not None:
+            key.timer.cancel()
+            key.timer = None
+        if key.parked and pause < math.inf:
+            key.timer = asyncio.get_running_loop().call_later(max(pause, _INSTANT), self._call_next, key)
+
+    def _to_reserve(self) -> list[Gate]:
+        """Return the gates that the first worker in line needs, and those of messages that will begin soon."""
+        now = asyncio.get_running_loop().time()
+        if not self._line:
+            return []
+        sure = 1 if self._gates else len(self._line)
+        likely = sum(begun > now - _SOON for begun in self._recent)
+        gates = list(self._gates)
+        for gate in gates:
+            if gate.lease is not None:
+                gate.lease.wanted = len(self._line)
+        for place, message in enumerate(islice(chain(self._line.values(), self._upcoming()), sure + likely)):
+            if (key := self._key_of(message, now)) is not None and _pause(key.gates, now) <= 0:
+                gates += [gate for gate in key.gates if place < sure or _is_cheap(gate.limit)]
+        needed = {(id(g.limit), g.key): g for g in gates if g.needs_reservation(now) and g.pause(now) <= 0}
+        return list(needed.values())[:MOST]
+
+
+def _pause(gates: Sequence[Gate], now: float) -> float:
+    return max([gate.pause(now) for gate in gates], default=0.0)
+
+
+def _timed_pause(gates: Sequence[Gate], now: float) -> float:
+    """Like `_pause`, without the gates that wait for a running handler."""
+    return max([pause for gate in gates if (pause := gate.pause(now)) < math.inf], default=0.0)
+
+
+def _is_used(key: _Key, now: float) -> bool:
+    return bool(key.parked) or any(
+        gate.used(now) or gate.reserved_until > now or (gate.lease and gate.lease.permits) for gate in key.gates
+    )
+
+
+def _is_cheap(limit: Limit) -> bool:
+    """Return whether a reservation that is never used costs at most a tenth of the rate, or a minute."""
+    return limit.count >= 10 or (limit.per or 0) <= 60
+
+
+def _strictest(limits: Sequence[Limit], shared: Collection[int]) -> list[Limit]:
+    """Return one of the limits that differ only in their count, because they would share their entry in the store."""
+    kinds: dict[object, Limit] = {}
+    for limit in limits:
+        kind = id(limit) if id(limit) in shared else (limit.per, limit.by, limit.each_process)
+        if kind not in kinds or limit.count < kinds[kind].count:
+            kinds[kind] = limit
+    return list(kinds.values())
+
+
+def limited(call: Call, limiter: Limiter, batch: bool) -> Call:
+    """Return `call` within these limits. The time limit of the handler does not include the wait."""
+
+    async def call_within_limits(message: Any) -> Any:
+        slot, single = SLOT.get(), None if batch else message
+        slot.wait()
+        if not await limiter.enter(single, slot):
+            return NotYet(_INTERRUPTED if batch else limiter.park(message))
+        try:
+            if not batch and message.lost:  # while it waited; another process may have it by now
+                return NotYet(_INTERRUPTED)
+            slot.begin(in_thread=False)
+            return await call(message)
+        finally:
+            limiter.leave(single)
+
+    return call_within_limits

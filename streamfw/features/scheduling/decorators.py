@@ -1,0 +1,68 @@
+"""The marks for periodic work."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any, Never, TypeVar, Unpack
+
+from streamfw.vocabulary.declaration import SubscriberOptions, subscriber
+
+from .schedule import Cron, Every, Missed, Overlap
+
+__all__ = ["cron", "every"]
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def every(
+    *without_unit: Never,
+    days: float = 0,
+    hours: float = 0,
+    minutes: float = 0,
+    seconds: float = 0,
+    missed: Missed = "once",
+    overlap: Overlap = "allow",
+    name: str | None = None,
+    **options: Unpack[SubscriberOptions],
+) -> Callable[[F], F]:
+    """Run a function at a constant interval, once over all processes of the app.
+
+        @every(minutes=5)
+        async def clean() -> None: ...
+
+    Each firing is a message to this function, so it has retries, dead letters and all `options` of a subscriber. The
+    function may take the time of the firing, as a `datetime`.
+
+    - `missed`: what happens to firings that were due while no process ran: ``"once"`` is one for all of them,
+      ``"skip"`` none, and ``"all"`` each, at most the last thousand.
+    - `overlap`: ``"skip"`` leaves a firing out while an earlier one waits, runs or is retried.
+    - `name`: identifies the schedule in its app instead of the function's name, so that the function can be renamed.
+    - `broker`: the database that keeps the schedule (default: the app's `store`, or ``default``).
+    """
+    if without_unit or any(isinstance(number, str | timedelta) for number in (days, hours, minutes, seconds)):
+        raise TypeError("@every takes a number with its unit: @every(seconds=60), or minutes=, hours=, days=")
+    return subscriber(Every(days * 86400 + hours * 3600 + minutes * 60 + seconds, missed, overlap, name), **options)
+
+
+def cron(
+    expression: str,
+    *,
+    tz: str = "UTC",
+    missed: Missed = "once",
+    overlap: Overlap = "allow",
+    name: str | None = None,
+    **options: Unpack[SubscriberOptions],
+) -> Callable[[F], F]:
+    """Run a function at the times of a cron expression, once over all processes of the app (extra ``cron``).
+
+        @cron("0 3 * * *", tz="Europe/Berlin")
+        async def report(at: datetime) -> None: ...
+
+    `tz`: the time zone of the expression and of `at`. See `Cron` for the days on which clocks change. The rest is as
+    for `every`.
+    """
+    given: object = expression
+    if not isinstance(given, str):
+        raise TypeError('@cron takes a cron expression: @cron("0 3 * * *"). For an interval, use @every(minutes=5)')
+    return subscriber(Cron(expression, tz, missed, overlap, name), **options)

@@ -1,0 +1,105 @@
+"""Counts and waiting messages of a group, without a change of its journal."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from streamfw.broker import QueueStatus
+from streamfw.brokerkit.leases.rows import Claim
+from streamfw.contracts.administration import RetryingMessage
+
+from .contracts import JournalStore, ReadableLog, SharedDelivery
+from .replica import Replica
+from .requests import OFFSET_BITS, OFFSET_MASK
+
+
+@asynccontextmanager
+async def inspecting(log: ReadableLog, store: JournalStore, group: str) -> AsyncIterator[Replica]:
+    """Yield a loaded replica, and close the log afterwards. Raises `Removed` for an unknown group."""
+    try:
+        replica = Replica(await store.open_journal(log.identity, group, False), f"group {group!r} of {log.name!r}")
+        await replica.load()
+        yield replica
+    finally:
+        await log.close()
+
+
+def leased(replica: Replica) -> tuple[list[int], list[int], int]:
+    """Return the messages of ended leases, those that pause, and the number of claimed ones."""
+    now = asyncio.get_running_loop().time()
+    ended: list[int] = []
+    pausing: list[int] = []
+    for lease in replica.machine.leases.values():
+        if replica.time_of(lease.until) <= now:
+            ended += lease.addresses
+        elif lease.kind != "claimed":
+            pausing += lease.addresses
+    return ended, pausing, replica.machine.leased - len(ended) - len(pausing)
+
+
+async def status_of(log: ReadableLog, replica: Replica, group: str) -> QueueStatus:
+    """Count the messages of a group. Gaps in the part of the log that is not indexed count as messages."""
+    ready, delayed, age = await log.pending()
+    backlog = replica.machine.backlog
+    survey = await log.survey(dict(backlog.scanned), replica.machine.epoch, 0)
+    ahead = [range(max(start, backlog.position(end >> OFFSET_BITS)), end) for start, end in survey.bounds]
+    ended, pausing, claimed = leased(replica)
+    waiting = backlog.waiting + sum(one.count for one in backlog.parked.values()) + len(ended) + sum(map(len, ahead))
+    heads = [key.waiting[0] for key in backlog.keys.values() if key.waiting] + [one[0] for one in ahead if one]
+    if firsts := {address >> OFFSET_BITS: address for address in sorted(heads + ended, reverse=True)}:
+        records = await log.read(list(firsts.values()), Claim(0, 0.0), 1 << 26)
+        age = max([age, *(time.time() - one.timestamp for one in records if one is not None)])
+    consumers, unread = await replica.journal.attendance()
+    if unread:  # processes of earlier releases only leave rows
+        unread = min(unread, asyncio.get_running_loop().time() - replica.time_of(replica.machine.now))
+    return QueueStatus(
+        name=log.name,
+        group=group,
+        waiting=waiting + ready,
+        delayed=delayed + len(pausing),
+        in_work=claimed,
+        oldest=age,
+        consumers=consumers,
+        unread=unread,
+        paused=survey.paused,
+    )
+
+
+async def waiting_in(log: ReadableLog, replica: Replica, limit: int) -> list[SharedDelivery]:
+    """Return the first waiting messages of a group. Those that pause come last."""
+    machine = replica.machine
+    survey = await log.survey(dict(machine.backlog.scanned), machine.epoch, limit)
+    addresses, pausing, _ = leased(replica)
+    addresses += [address for key in machine.backlog.keys.values() for address in key.waiting[:limit]]
+    addresses += [address for scan in survey.scans for _, address in scan.records()]
+    addresses = (heapq.nsmallest(limit, addresses, key=OFFSET_MASK.__and__) + pausing)[:limit]
+    records = await log.read(addresses, Claim(0, 0.0), 1 << 30) if addresses else ()
+    found = [one for one in records if one is not None]
+    for one in found:
+        one.attempt = machine.tried[one.id].attempts if one.id in machine.tried else 0
+    return found
+
+
+async def retries_in(log: ReadableLog, replica: Replica, limit: int) -> list[RetryingMessage]:
+    """Return the first messages that pause. The journal has no errors."""
+    machine, now = replica.machine, asyncio.get_running_loop().time()
+    pauses = {
+        address: lease
+        for lease in machine.leases.values()
+        if lease.kind != "claimed" and replica.time_of(lease.until) > now
+        for address in lease.addresses
+    }
+    addresses = heapq.nsmallest(limit, pauses)
+    found = []
+    for one in filter(None, await log.read(addresses, Claim(0, 0.0), 1 << 30) if addresses else ()):
+        lease, tried = pauses[one.id], machine.tried[one.id]
+        found.append(RetryingMessage(
+            name=one.name, body=one.body, message_id=one.message_id, key=one.key, attempt=tried.attempts + 1,
+            timestamp=one.timestamp, raw_headers=one.headers, due=time.time() + replica.time_of(lease.until) - now,
+            holds_key=lease.kind == "paused" and machine.backlog.keys[tried.key].locked,
+        ))  # fmt: skip
+    return found

@@ -1,0 +1,213 @@
+"""The life of a server: its port, its health, its upkeep and its end."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import ipaddress
+import logging
+import re
+import signal
+import socket
+from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
+from contextlib import AsyncExitStack, contextmanager
+from typing import Final, cast
+
+import uvicorn
+from starlette.requests import Request
+from starlette.responses import JSONResponse
+from starlette.routing import Route, Router
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+
+from streamfw.broker import Broker
+from streamfw.brokerkit.combining import Combined
+from streamfw.brokerkit.private.others import UVICORN
+from streamfw.brokerkit.trouble import Trouble
+from streamfw.errors import BrokerError, CommandError
+from streamfw.util.cancellation import ended
+
+from .contracts import SqsStore
+from .endpoint import Endpoint
+from .queues import Options, Queues
+from .redrive import Movers
+
+log = logging.getLogger("streamfw.sqs")
+
+_HEAD: Final = 65_536  # bytes of a request before its body
+_KEEP_ALIVE: Final = 120  # seconds; clients and load balancers should close an idle connection first
+_PROBE: Final = 3.0  # seconds that the health check waits for the database
+
+
+def require_loopback(option: str, host: str) -> None:
+    """Raise `CommandError` for an address that a server without keys must not have."""
+    try:
+        loopback = host == "localhost" or ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        loopback = False
+    if not loopback:
+        raise CommandError(f"{option}: {host!r} is not loopback and needs keys: set STREAMFW_SQS_CREDENTIALS=ID:SECRET")
+
+
+def listen(host: str, port: int, has_keys: bool) -> socket.socket:
+    """Open the port. Raises `CommandError`, also for an address other than loopback without keys."""
+    if UVICORN.problem:
+        raise CommandError(UVICORN.problem)
+    if not has_keys:
+        require_loopback("--host", host)
+    try:
+        listening = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+    except (OSError, TypeError) as error:
+        raise CommandError(f"{host}:{port} cannot be used ({error}): give another --host or --port") from error
+    # Connections inherit it. asyncio omits it for such a socket, and each answer would wait 40 ms for its body.
+    listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return listening
+
+
+class _OneWrite:
+    """A transport that sends the head of a successful answer with its body, which the endpoint gives it at once.
+    uvicorn's two writes cost a second system call and wake the client twice."""
+
+    def __init__(self, transport: asyncio.Transport) -> None:
+        self._transport, self._held = transport, b""
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._transport, name)
+
+    def write(self, data: bytes) -> None:
+        if data.startswith(b"HTTP/1.1 200") and data.endswith(b"\r\n\r\n") and b"x-amzn-requestid" in data:
+            self._held = data
+        else:
+            held, self._held = self._held, b""
+            self._transport.write(held + data)
+
+
+class _Protocol(HttpToolsProtocol):
+    """Bounds the size of a request's head, and the wait for it. uvicorn limits neither."""
+
+    _head = 0
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        self.transport = cast(asyncio.Transport, _OneWrite(transport))
+        self._idle = False
+        self._check_idle()
+
+    def _check_idle(self) -> None:
+        if self._idle:
+            self.transport.abort()
+            return
+        self._idle = not self.cycle or self.cycle.response_complete
+        self._checking = self.loop.call_later(self.config.timeout_keep_alive, self._check_idle)
+
+    def on_headers_complete(self) -> None:
+        self._idle = False
+        super().on_headers_complete()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._checking.cancel()
+        super().connection_lost(exc)
+
+    def data_received(self, data: bytes) -> None:
+        self._head += len(data)
+        super().data_received(data)
+        if self._head > _HEAD and not self.transport.is_closing():
+            self.send_400_response("The headers of the request are too large.")
+
+    def on_body(self, body: bytes) -> None:
+        self._head = 0
+        super().on_body(body)
+
+    def on_message_complete(self) -> None:
+        self._head = 0
+        super().on_message_complete()
+
+
+class _Server(uvicorn.Server):
+    def __init__(self, config: uvicorn.Config, queues: Queues) -> None:
+        super().__init__(config)
+        self._queues = queues
+
+    @contextmanager
+    def capture_signals(self) -> Generator[None, None, None]:
+        """Unlike uvicorn, do not raise the signal again, because the database must still be closed."""
+        before = {number: signal.signal(number, self.handle_exit) for number in (signal.SIGINT, signal.SIGTERM)}
+        try:
+            yield
+        finally:
+            for number, handler in before.items():
+                signal.signal(number, handler)
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        self._queues.stop()
+        await super().shutdown(sockets)
+
+
+async def _repeat(work: Callable[[], Awaitable[None]], seconds: float, what: str) -> None:
+    trouble = Trouble(log, what)
+    while True:
+        try:
+            await work()
+            trouble.worked()
+        except BrokerError as error:
+            trouble.failed(error)
+        await asyncio.sleep(seconds)
+
+
+def _router(queues: Queues, endpoint: Endpoint) -> Router:
+    trouble = Trouble(log, "the health check")
+
+    async def look(callers: Sequence[None]) -> Sequence[None]:
+        await queues.catalog.names(limit=1)
+        return callers
+
+    probe = Combined(look)  # a frozen database holds one statement, and no caller waits for its cancellation
+
+    async def live(request: Request) -> JSONResponse:
+        return JSONResponse({"ok": True})
+
+    async def ready(request: Request) -> JSONResponse:
+        try:
+            async with asyncio.timeout(_PROBE):
+                await probe([None])
+            problem = queues.problem
+        except TimeoutError:
+            problem = f"the database has not answered for {_PROBE:g} s"
+        except BrokerError as error:
+            problem = str(error)
+        trouble.failed(problem) if problem else trouble.worked()  # the caller has no key, so only the log says why
+        return JSONResponse({"ok": not problem}, 503 if problem else 200)
+
+    return Router(
+        [Route("/health/live", live), Route("/health/ready", ready)], redirect_slashes=False, default=endpoint
+    )
+
+
+async def serve(broker: Broker, listening: socket.socket, keys: Mapping[bytes, bytes], options: Options) -> None:
+    """Answer requests until SIGINT or SIGTERM. Raises `BrokerError` if the store cannot be opened."""
+    if options.public_url and not keys:  # a proxy would open all queues
+        require_loopback("--public-url", re.sub(r":\d+$", "", options.public_url.split("/")[2]).strip("[]"))
+    async with broker.connect() as connection, AsyncExitStack() as stack:
+        queues = Queues(await SqsStore.of(connection).sqs_catalog(), options)
+        stack.push_async_callback(queues.close)
+        movers = Movers(queues)
+        stack.push_async_callback(movers.close)
+        chores = _repeat(movers.resume, 5.0, "looking for move tasks"), _repeat(queues.tidy, 60.0, "applying retention")
+        stack.push_async_callback(ended, [asyncio.create_task(chore) for chore in chores])
+        config = uvicorn.Config(
+            _router(queues, Endpoint(queues, movers, keys)),
+            http=_Protocol,
+            ws="none",
+            lifespan="off",
+            log_config=None,
+            log_level="error",  # it would warn about each malformed request
+            access_log=False,
+            proxy_headers=False,
+            server_header=False,
+            timeout_keep_alive=_KEEP_ALIVE,
+            timeout_graceful_shutdown=10,
+        )
+        host, port = listening.getsockname()[:2]
+        access = "signatures are checked" if keys else "any key is accepted"
+        log.info("SQS at http://%s:%d on %s; %s", f"[{host}]" if ":" in host else host, port, broker.describe(), access)
+        gc.freeze()
+        await _Server(config, queues).serve([listening])

@@ -1,1 +1,0 @@
-"""The contracts of a store that several features share: transactions and offsets."""

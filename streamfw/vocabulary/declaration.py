@@ -1,0 +1,254 @@
+"""`@subscriber` marks a function as a handler. The function itself stays unchanged."""
+
+from __future__ import annotations
+
+import types
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, Protocol, TypedDict, TypeVar, Unpack
+from weakref import WeakSet
+
+import msgspec
+
+from streamfw.broker import Order
+from streamfw.codec import Codec
+from streamfw.contracts.limits import Limit
+from streamfw.outcome import Backoff, DeadLetter, Drop, ErrorRule
+from streamfw.util.functions import RunIn, name_of
+
+from .middleware import Middleware
+
+__all__ = [
+    "ATTRIBUTE",
+    "MARKED",
+    "Batch",
+    "Declaration",
+    "SharedCommit",
+    "SubscriberOptions",
+    "declarations",
+    "declare",
+    "note_marked",
+    "refuse_bare_mark",
+    "subscriber",
+]
+
+F = TypeVar("F", bound=Callable[..., Any])
+ATTRIBUTE: Final = "__streamfw_subscriptions__"
+DEFAULT_DEAD_LETTER: Final = "<name>.dead"
+MARKED: Final[WeakSet[Callable[..., Any]]] = WeakSet()
+"""The functions that are marked as handlers in this process."""
+
+
+class PublishTarget(Protocol):
+    """Where to publish. A `Publisher` is one."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def broker(self) -> str: ...
+
+
+class Batch(msgspec.Struct, frozen=True):
+    """For a handler that takes ``list[T]``: at most `size` messages. An incomplete batch waits `wait` seconds for
+    more."""
+
+    size: int
+    wait: float = 0.0
+
+    def __post_init__(self) -> None:
+        if self.size < 1 or self.wait < 0:
+            raise ValueError(f"{self!r}: size is at least 1, wait zero or more seconds")
+
+
+class SharedCommit(msgspec.Struct, frozen=True):
+    """Up to `count` messages share one transaction. No further handler begins in it after `within` seconds."""
+
+    count: int = 50
+    within: float = 0.1
+
+    def __post_init__(self) -> None:
+        whole = type(self.count) is int and self.count >= 1
+        if not (whole and type(self.within) in (int, float) and 0 < self.within < 10**9):
+            raise ValueError(f"{self!r}: count is a whole number from 1, within a number of seconds above zero")
+
+
+class Declaration(msgspec.Struct, kw_only=True):
+    """The options of one `@subscriber`. Everything is checked at build, so that all mistakes are reported together.
+
+    `schedule`: for periodic work, when it is due, in words. The build sets these in an app with a store:
+
+    - `publishes_on`: the broker of its publishers, if that is not `broker`.
+    - `marked`: it runs in the store's transaction in the place of its broker's, so it needs an inbox there.
+    - `inbox`: that inbox, if its middleware has none.
+    """
+
+    handler: Callable[..., Any]
+    source: object
+    broker: str = "default"
+    group: str | None = None
+    workers: int = 1
+    ordered_by: Order | None = None
+    retries_hold_key: bool = True
+    batch: Batch | None = None
+    attempts: int | None = None
+    backoff: Backoff = Backoff()
+    on_error: Mapping[type[BaseException], ErrorRule] = {}
+    dead_letter: str | None = DEFAULT_DEAD_LETTER
+    timeout: float | None = None
+    max_age: float | None = None
+    expired: type[Drop | DeadLetter] = Drop
+    run_in: RunIn | None = None
+    jobs_per_process: int | None = None
+    prefetch: int | None = None
+    max_bytes: int = 64 * 1024 * 1024
+    held: int = 10_000
+    limit: Limit | Sequence[Limit] | None = None
+    codec: Codec | None = None
+    middleware: Sequence[Middleware] = ()
+    dependencies: Sequence[object] = ()
+    publishes: str | PublishTarget | None = None
+    replies_to: Sequence[str] | None = None
+    transactional: bool | str = False
+    commit: SharedCommit | None = None
+    task_per_message: bool = False
+    durations: bool | None = None
+    schedule: str | None = None
+    publishes_on: str | None = None
+    marked: bool = False
+    inbox: Middleware | None = None
+    unknown: Mapping[str, object] = {}
+
+    @property
+    def name(self) -> str:
+        """The name that messages are published to: the text itself, or the source object's `name`."""
+        return self.source if isinstance(self.source, str) else str(getattr(self.source, "name", ""))
+
+    @property
+    def where(self) -> str:
+        """How errors name this subscriber."""
+        return f"{self.handler_name}({self.name!r})"
+
+    @property
+    def handler_name(self) -> str:
+        """The handler's name. A method's name includes its class."""
+        return name_of(self.handler)
+
+
+class SubscriberOptions(TypedDict, total=False):
+    """The options of a subscriber; see `subscriber`."""
+
+    broker: str
+    group: str | None
+    workers: int
+    ordered_by: Order | None
+    retries_hold_key: bool
+    batch: Batch | None
+    attempts: int | None
+    backoff: Backoff | None
+    on_error: Mapping[type[BaseException], ErrorRule] | None
+    dead_letter: str | None
+    timeout: float | None
+    max_age: float | None
+    expired: type[Drop | DeadLetter]
+    run_in: RunIn | None
+    jobs_per_process: int | None
+    prefetch: int | None
+    max_bytes: int
+    held: int
+    limit: Limit | Sequence[Limit] | None
+    codec: Codec | None
+    middleware: Sequence[Middleware]
+    dependencies: Sequence[object]
+    publishes: str | PublishTarget | None
+    replies_to: Sequence[str] | None
+    transactional: bool | str
+    commit: SharedCommit | None
+    task_per_message: bool
+    durations: bool | None
+
+
+def subscriber(source: str | object, /, **options: Unpack[SubscriberOptions]) -> Callable[[F], F]:
+    """Mark a function as the handler of `source`: a name, or a broker's own source object.
+
+    The function itself is returned. Call it in a unit test, and give it to `App`.
+
+    - `broker`: one of the app's brokers. `group`: subscribers with the same group share the messages (default: the
+      app's name).
+    - `workers`: how many messages this process handles at the same time.
+    - `ordered_by`: with ``"key"``, messages of one key are handled one after another, in order, over all processes of
+      the group. ``"partition"`` does the same per partition. A retried message holds back the later ones.
+    - `retries_hold_key`: with False, later messages of a key pass one that waits for its retry.
+    - `batch`: the handler takes a list.
+    - `attempts`: the largest number of deliveries, including the first. Then the message becomes a dead letter. None:
+      unlimited.
+    - `backoff`: the pauses between attempts. `on_error`: outcomes by type of exception. The first match decides.
+    - `dead_letter`: the name for failed messages (default ``<name>.dead``). None: they are discarded.
+    - `timeout`: seconds that a handler may take. Then it is cancelled and has failed. A thread cannot be cancelled. It
+      is awaited, and then has failed.
+    - `max_age`: seconds from its due time until a message expires. Then no further attempt begins. `expired`: `Drop`
+      (the default) or `DeadLetter`, for these messages and those published with ``expires=``.
+    - `run_in`: where a `def` handler runs: ``"thread"`` (the default), or ``"process"`` for long computations. An
+      `async def` handler runs in the event loop.
+    - `jobs_per_process`: a child process is replaced when it has run this handler so often, which frees its memory.
+    - `prefetch`: how many messages to fetch ahead (default: adaptive). `max_bytes`: the largest total size of their
+      bodies.
+    - `held`: how many messages may wait behind retried ones before fetching stops.
+    - `limit`: how many handlers may run at the same time, or begin in some time, over all processes; see `Limit`. Or a
+      list of limits.
+    - `codec`, `middleware`: for this subscriber only. The middleware runs inside the app's.
+    - `dependencies`: ``Depends(..)`` of FastAPI or FastStream, which run first, and whose values no parameter takes.
+    - `publishes`: publish the handler's return value to this name before the message is acknowledged. A `Publisher` can
+      name another broker: ``publishes=Publisher("receipts", broker="events")``.
+    - `replies_to`: patterns of addresses that replies may be sent to, because the sender chooses the address (default:
+      the broker's own reply inboxes). An empty list: none.
+    - `transactional`: run the handler in a transaction that also settles the message. In an app with a `store`, it is
+      the store's transaction, with an inbox and an outbox. With the name of a database among the app's brokers, it is
+      one of that broker, which commits before the message is settled, so add an `Inbox`.
+    - `commit`: with `SharedCommit`, several messages share one such transaction. That is faster, but locks last longer,
+      and the handlers run again if one of them fails.
+    - `task_per_message`: run each message in its own task, for libraries that bind a scope to the current task. This
+      costs about five times the rest of the dispatch.
+    - `durations`: measure how long the handler takes, for the metrics (default: the app's setting, which is off).
+
+    `App.build()` reports all mistakes together.
+    """
+    refuse_bare_mark(source)
+
+    def mark(handler: F) -> F:
+        declaration = declare(handler, source, options)
+        try:
+            vars(handler).setdefault(ATTRIBUTE, []).append(declaration)
+        except (TypeError, AttributeError):
+            raise TypeError(f"@subscriber marks a function, not {handler!r}") from None
+        note_marked(handler)
+        return handler
+
+    return mark
+
+
+def refuse_bare_mark(source: object) -> None:
+    """Raise `TypeError` for a mark without parentheses, which gets the function in the place of its source."""
+    if isinstance(source, types.FunctionType):
+        raise TypeError(f'@subscriber needs what it subscribes to: @subscriber("a name") above {source.__qualname__}')
+
+
+def note_marked(handler: Callable[..., Any]) -> None:
+    """Remember a marked function, so that an app can name those that it was not given."""
+    if isinstance(handler, types.FunctionType):
+        MARKED.add(handler)
+
+
+def declare(handler: Callable[..., Any], source: object, options: Mapping[str, Any]) -> Declaration:
+    """Return the declaration for these options. Unknown ones are kept and reported at build."""
+    known = {name: value for name, value in options.items() if name in SubscriberOptions.__annotations__}
+    unknown = {name: value for name, value in options.items() if name not in known}
+    for name, default in (("backoff", Backoff()), ("on_error", {})):
+        if known.get(name) is None:
+            known[name] = default
+    return Declaration(handler=handler, source=source, unknown=unknown, **known)
+
+
+def declarations(handler: object) -> list[Declaration]:
+    """Return the declarations that `@subscriber` stored on `handler`."""
+    found: list[Declaration] = getattr(handler, ATTRIBUTE, [])
+    return found

@@ -1,0 +1,98 @@
+"""Middleware: functions around a handler, composed once.
+
+    async def audit(message: Message, call_next: Next) -> object:
+        started = time.monotonic()
+        try:
+            return await call_next(message)
+        finally:
+            log(message.message_id, time.monotonic() - started)
+
+`call_next` returns or raises the handler's result. The middleware's own result replaces it. Middleware never settles.
+If it has nothing to do afterwards, it may be a plain function that returns ``call_next(message)``, which saves a
+coroutine. Middleware of a batch subscriber gets a `MessageBatch`, and may pass on fewer messages with
+`MessageBatch.without`.
+
+Middleware runs inside the transaction of a transactional handler. `after_commit` defers a step until the commit.
+"""
+
+from __future__ import annotations
+
+from asyncio import CancelledError
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, TypeAlias
+
+from streamfw.errors import PartialFailure
+from streamfw.errors.endings import ends_app
+from streamfw.message import MessageBatch, Outgoing
+from streamfw.outcome import as_outcome
+
+__all__ = ["Call", "Middleware", "Next", "NextPublish", "PublishMiddleware", "compose", "compose_batch"]
+
+NextPublish: TypeAlias = Callable[[Outgoing], Awaitable[object]]
+
+PublishMiddleware: TypeAlias = Callable[[Outgoing, NextPublish], Awaitable[object]]
+
+Call = Callable[[Any], Awaitable[Any]]
+
+Next: TypeAlias = Callable[[Any], Awaitable[object]]
+Middleware: TypeAlias = Callable[[Any, Next], Awaitable[object]]
+
+
+def compose(call: Next, middleware: Sequence[Middleware]) -> Next:
+    """Return `call` inside `middleware`, the first one outermost. Closures, because a `partial` with a keyword costs
+    twice as much."""
+    for layer in reversed(middleware):
+        call = _around(layer, call)
+    return call
+
+
+def _around(layer: Middleware, inner: Next) -> Next:
+    def call(message: Any) -> Awaitable[object]:
+        return layer(message, inner)
+
+    return call
+
+
+def compose_batch(call: Next, middleware: Sequence[Middleware]) -> Next:
+    """Do the same for batch handlers, whose middleware may remove messages."""
+    for layer in reversed(middleware):
+        call = _around_batch(layer, call)
+    return call
+
+
+def _around_batch(layer: Middleware, inner: Next) -> Next:
+    def call(batch: MessageBatch) -> Awaitable[object]:
+        def call_next(given: MessageBatch) -> Awaitable[object]:
+            return inner(given) if given is batch or given.kept is None else _call_for_rest(inner, batch, given)
+
+        return layer(batch, call_next)
+
+    return call
+
+
+async def _call_for_rest(inner: Next, batch: MessageBatch, rest: MessageBatch) -> object:
+    """Call `inner` with the rest of `batch`. Return or raise its result for the whole batch."""
+    kept = rest.kept or []
+    if not kept:
+        return None
+    transactional = batch.unit is not None  # it has one outcome
+    try:
+        result = await inner(rest)
+    except PartialFailure as partial:
+        if not all(0 <= index < len(kept) for index in partial.errors):
+            raise
+        raise PartialFailure({kept[index]: error for index, error in partial.errors.items()}) from partial
+    except BaseException as error:
+        if transactional or isinstance(error, CancelledError) or ends_app(error):
+            raise
+        raise PartialFailure(dict.fromkeys(kept, error)) from error
+    if result is None or transactional:
+        return result
+    outcome = as_outcome(result)
+    each = [outcome] * len(kept) if outcome is not None else result
+    if not isinstance(each, list | tuple) or len(each) != len(kept):
+        return result  # the handler's mistake, which the caller reports
+    whole: list[object] = [None] * len(batch.messages)
+    for index, one in zip(kept, each, strict=True):
+        whole[index] = one
+    return whole

@@ -1,0 +1,99 @@
+"""Routers: subscribers declared apart from the app, with a common prefix and options.
+
+    billing = Router("billing.", attempts=5, middleware=[audit])
+
+    @billing.subscriber("invoices")          # handles "billing.invoices"
+    async def issue(invoice: Invoice) -> None: ...
+
+    app = App(ship, billing)
+
+A router may include others. Prefixes and middleware add up from the outside in. An inner option overrides an outer one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from copy import copy
+from typing import Any, TypeVar, Unpack
+
+import msgspec
+
+from streamfw.contracts.limits import Limit
+
+from .declaration import Declaration, SubscriberOptions, declare, note_marked, refuse_bare_mark
+
+__all__ = ["Router"]
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+class Router:
+    """A set of subscribers. `prefix` is added to every name that they subscribe to. The options are those of
+    `subscriber`.
+
+    Names to publish to (``publishes=``, `Publisher`) get no prefix, because they belong to other subscribers.
+    """
+
+    def __init__(self, prefix: str = "", **options: Unpack[SubscriberOptions]) -> None:
+        self.prefix = prefix
+        self._options: dict[str, Any] = dict(options)
+        self._marked: list[tuple[Callable[..., Any], object, dict[str, Any]]] = []
+        self._included: list[Router] = []
+
+    def subscriber(self, source: str | object, /, **options: Unpack[SubscriberOptions]) -> Callable[[F], F]:
+        """Mark a function as this router's handler of `source`. See `streamfw.subscriber` for the options."""
+        refuse_bare_mark(source)
+
+        def mark(handler: F) -> F:
+            self._marked.append((handler, source, dict(options)))
+            note_marked(handler)
+            return handler
+
+        return mark
+
+    def include(self, *routers: Router) -> None:
+        """Include the subscribers of `routers`. Raises `ValueError` for a circle."""
+        for router in routers:
+            if router is self or router.reaches(self):
+                raise ValueError(f"{router!r} includes {self!r} already: routers cannot contain each other")
+            self._included.append(router)
+
+    def reaches(self, other: Router) -> bool:
+        """Return whether `other` is included here, at any depth."""
+        return any(router is other or router.reaches(other) for router in self._included)
+
+    def declarations(self, prefix: str = "", options: Mapping[str, Any] | None = None) -> list[Declaration]:
+        """Return all declarations of this router and the included ones, with prefixes and options."""
+        prefix, shared = prefix + self.prefix, _joined(options or {}, self._options)
+        found = [
+            declare(handler, _named(source, prefix), _joined(shared, own)) for handler, source, own in self._marked
+        ]
+        for router in self._included:
+            found.extend(router.declarations(prefix, shared))
+        return found
+
+    def __repr__(self) -> str:
+        return f"Router({self.prefix!r})"
+
+
+def _joined(outer: Mapping[str, Any], inner: Mapping[str, Any]) -> dict[str, Any]:
+    joined = {**outer, **inner}
+    if "limit" in outer and "limit" not in inner:  # a default for each subscriber; the same object would be shared
+        given = outer["limit"] if isinstance(outer["limit"], list | tuple) else [outer["limit"]]
+        own = [copy(one) if isinstance(one, Limit) and not one.shared else one for one in given]
+        joined["limit"] = own if given is outer["limit"] else own[0]
+    for option in ("middleware", "dependencies"):
+        if outer.get(option) and inner.get(option):
+            wrong = [one for one in (outer[option], inner[option]) if not isinstance(one, Iterable)]
+            joined[option] = wrong[0] if wrong else [*outer[option], *inner[option]]  # reported at build
+    return joined
+
+
+def _named(source: object, prefix: str) -> object:
+    """Return `source` with the prefixed name. The build reports a source object without a name."""
+    if isinstance(source, str):
+        return prefix + source
+    name = getattr(source, "name", None)
+    if prefix and isinstance(source, msgspec.Struct) and isinstance(name, str):
+        return msgspec.structs.replace(source, name=prefix + name)
+    return source

@@ -1,0 +1,84 @@
+"""A back end offers a contract by implementing it. Those of earlier releases do so by a flag."""
+
+import re
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from streamfw import App, every
+from streamfw.broker import Broker, Capabilities, Connection, Subscription
+from streamfw.cli import status
+from streamfw.cli.brokers import Place
+from streamfw.cli.output import CommandError
+from streamfw.contracts.limits import RateStore
+from streamfw.contracts.store.marks import MarkStore
+from streamfw.contracts.store.schedules import ScheduleStore
+from streamfw.errors import Unsupported
+from streamfw.memory import MemoryBroker
+
+
+class Plain(Connection):
+    open = publish = check = None
+
+
+class PlainBroker(Broker):
+    def new_connection(self):
+        return (self.connection_type or Plain)()
+
+
+class WithMarks(MarkStore):
+    def marks(self):
+        return "marks"
+
+
+@pytest.mark.parametrize("bases", [(Plain, WithMarks), (WithMarks, Plain)])
+def test_implementing_is_offering(bases):
+    broker = PlainBroker("plain://")
+    assert not broker.offers(MarkStore)
+    broker.connection_type = type("Both", bases, {})
+    assert broker.offers(MarkStore)
+    assert not broker.offers(ScheduleStore)
+    assert MarkStore.of(broker.new_connection()).marks() == "marks"
+
+
+@pytest.mark.parametrize("bases", [(Plain, MarkStore), (MarkStore, Plain)])
+def test_a_missing_method_is_named(bases):
+    with pytest.raises(TypeError, match=r"abstract method '?marks"):
+        type("Half", bases, {})()
+
+
+def test_a_missing_contract_is_refused():
+    with pytest.raises(Unsupported, match=r"Plain does not implement streamfw\.contracts\.limits\.RateStore"):
+        RateStore.of(Plain())
+    with pytest.raises(Unsupported, match="Plain stores no marks"):
+        Plain().marks()
+
+
+def test_the_released_flags_can_be_set_read_and_cleared():
+    @every(seconds=60)
+    async def clean() -> None: ...
+
+    old, memory = PlainBroker("plain://"), MemoryBroker()
+    old.capabilities = Capabilities(schedules=True)
+    App(clean, brokers={"default": old}).build()
+    assert (old.capabilities.store, memory.capabilities.store) == (False, True)
+    memory.capabilities = msgspec.structs.replace(memory.capabilities, schedules=False)
+    with pytest.raises(ExceptionGroup, match="stores no schedules"):
+        App(clean, brokers={"default": memory}).build()
+
+
+def test_the_manual_names_every_contract():
+    root = Path(__file__).parents[3]
+    source = "".join(path.read_text() for path in root.glob("streamfw/**/*.py"))
+    page = (root / "docs/writing-a-broker.md").read_text()
+    assert [name for name in re.findall(r"class (\w+)\(Contract\)", source) if f"`{name}`" not in page] == []
+
+
+def test_status_names_a_broker_without_administration(monkeypatch, capsys):
+    place = Place(PlainBroker("plain://"), [Subscription("orders")])
+    monkeypatch.setattr(status, "places_of", lambda url, app: [place])
+    with pytest.raises(CommandError, match=r"Plain cannot tell what waits$"):
+        status.depths_of("plain://", None)
+    assert status.depths_of(None, "shop:app") == []
+    assert capsys.readouterr().err == "left out: plain://: Plain cannot tell what waits\n"

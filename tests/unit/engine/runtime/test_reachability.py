@@ -1,0 +1,171 @@
+"""The reachability of a broker, as all its subscribers and publishers see it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+import pytest
+
+from streamfw import App, subscriber
+from streamfw.brokerkit.signal import Signal
+from streamfw.engine.publishing import path as outlet_module
+from streamfw.engine.runtime.reachability import FORGET, PATIENCE, Reachability
+from streamfw.errors import Blocked, PublishError, Rejected, SettleBlocked, SettleError, Unavailable
+from streamfw.memory.broker import MemoryBroker, MemoryConnection
+from streamfw.message import Outgoing
+from streamfw.outcome import Ack
+from tests.helpers import eventually, pumps_of
+from tests.unit.rig import FakeSource, Order, away, prepared, pumping
+
+
+async def _nothing(order: Order) -> None: ...
+
+
+async def test_the_first_success_ends_the_pauses_of_all_others() -> None:
+    now = 100.0
+    reachability = Reachability(lambda: now)
+    pauses = [asyncio.create_task(reachability.pause(Signal(), 60)) for _ in range(3)]
+    await asyncio.sleep(0)
+    reachability.works()
+    await asyncio.wait_for(asyncio.gather(*pauses), 1)
+    late = asyncio.create_task(reachability.pause(Signal(), 60))
+    await asyncio.sleep(0)
+    reachability.works()  # at once again: a source that opens and breaks must not keep the others busy
+    await asyncio.sleep(0)
+    assert not late.done()
+    now += 1
+    reachability.works()
+    await asyncio.wait_for(late, 1)
+
+
+def test_publishing_is_unhealthy_after_some_seconds_and_not_for_ever() -> None:
+    now = 0.0
+    reachability = Reachability(lambda: now)
+    reachability.publish_failed(Rejected("the message's own fault"))
+    now = PATIENCE + 1
+    assert reachability.health().ok
+    reachability.publish_failed(Unavailable("disk full"))
+    assert reachability.health().ok, "it may be over in a moment"
+    now += PATIENCE
+    assert not reachability.health().ok
+    assert "disk full" in reachability.health().detail
+    now += FORGET + 1
+    assert reachability.health().ok, "nobody has tried since"
+    reachability.publish_failed(Unavailable("disk full"))
+    reachability.publish_worked()
+    assert reachability.health().ok
+
+
+@pytest.mark.parametrize("was_reached", [False, True])
+def test_a_forgotten_failure_does_not_count_for_a_new_one(was_reached: bool) -> None:
+    now = 0.0
+    reachability = Reachability(lambda: now)
+    reachability.publish_failed(Unavailable("away"))
+    if was_reached:
+        reachability.works()
+    now += FORGET + 1
+    reachability.publish_failed(Unavailable("away again"))
+    assert reachability.health().ok
+    now += PATIENCE
+    assert reachability.health().detail == f"publishing has failed for {PATIENCE:.0f} s: away again"
+
+
+@pytest.mark.parametrize(("error", "is_over"), [(Unavailable("away"), True), (Blocked("memory alarm"), False)])
+def test_the_end_of_an_outage_needs_no_publish_to_show_in_health(error, is_over):
+    now = 0.0
+    reachability = Reachability(lambda: now)
+    reachability.publish_failed(error)
+    now += PATIENCE
+    assert not reachability.health().ok
+    reachability.works()
+    assert reachability.health().ok == is_over
+    reachability.publish_failed(error)
+    assert not reachability.health().ok, "publishing has failed all along"
+
+
+async def test_a_subscriber_is_back_with_the_first_other_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("streamfw.engine.runtime.pump.backoff", lambda attempt: 60.0)
+    shared = Reachability()
+    one, two = FakeSource(prepared(3)), FakeSource(prepared(3))
+    one.fail_fetch(away())
+    async with pumping(_nothing, one, reachability=shared, alone=False) as rig:
+        await eventually(lambda: rig.pump.troubles)
+        async with pumping(_nothing, two, reachability=shared, alone=False) as other:
+            await other.all_ended(3)
+            shared.works()  # as after a publish, or a source that was opened again
+            await rig.all_ended(3)
+    assert one.outcomes(Ack) == [0, 1, 2]
+
+
+async def test_a_blocked_settlement_is_tried_again_and_holds_up_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("streamfw.engine.runtime.settler.BLOCKED", 0.05)
+    source = FakeSource(prepared(20))
+    tries = 0
+    settle = source.settle
+
+    async def blocked(settlements: Sequence[object]) -> Sequence[SettleError]:
+        nonlocal tries
+        held = [s for s in settlements if s.delivery.position == 3]  # type: ignore[attr-defined]
+        if not held or tries == 3:
+            return await settle(settlements)  # type: ignore[arg-type]
+        tries += 1
+        others = [s for s in settlements if s not in held]
+        if others:
+            await settle(others)  # type: ignore[arg-type]
+        return [SettleBlocked(held[0].delivery, "locked")]  # type: ignore[attr-defined]
+
+    source.settle = blocked  # type: ignore[method-assign]
+    async with pumping(_nothing, source) as rig:
+        await eventually(lambda: len(source.outcomes(Ack)) == 19)
+        await rig.all_ended(20)
+        await eventually(lambda: rig.pump.counters.acked == 20)
+        assert (rig.pump.counters.settled, rig.pump.counters.lost, rig.pump.in_flight) == (20, 0, 0)
+    assert tries == 3
+
+
+async def test_what_waits_to_be_published_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outlet_module, "FEW", 3)
+    monkeypatch.setattr(outlet_module, "WAITING_BYTES", 2)
+    gate = asyncio.Event()
+    publish = MemoryConnection.publish
+
+    async def slow(self: MemoryConnection, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
+        await gate.wait()
+        return await publish(self, messages)
+
+    monkeypatch.setattr(MemoryConnection, "publish", slow)
+    async with App(brokers={"default": MemoryBroker()}).running() as app:
+        waiting = [asyncio.create_task(app.publish("q", number)) for number in range(5)]
+        await asyncio.sleep(0)
+        with pytest.raises(Unavailable, match="5 messages wait already"):
+            await app.publish("q", 6)
+        gate.set()
+        await asyncio.gather(*waiting)
+        await app.publish("q", 7)
+
+
+async def test_a_handler_that_swallows_its_timeout_is_told_of_and_cancelled_again(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("streamfw.engine.runtime.workers.CANCEL_EVERY", 0.05)
+    cancelled, stubborn = 0, True
+
+    @subscriber("q", timeout=0.05, attempts=1)
+    async def handle(number: int) -> None:
+        nonlocal cancelled
+        while stubborn:
+            try:
+                await asyncio.sleep(60)
+            except asyncio.CancelledError:
+                cancelled += 1
+
+    async with App(handle, brokers={"default": MemoryBroker()}).running() as app:
+        await app.publish("q", 1)
+        await eventually(lambda: cancelled >= 4)
+        assert pumps_of(app)[0].worker_pool.timeouts == 1
+        assert not app.health().ok
+        assert "cannot be cancelled" in next(iter(app.health().subscribers.values())).detail
+        stubborn = False
+        await eventually(lambda: app.health().ok)
+    assert caplog.text.count("swallowed its cancellation") == 1
