@@ -295,11 +295,12 @@ class Statements:
         # $1 ids. Returns those that exist, to report what was lost.
         self.exist = made("select id from {schema}.message where id = any($1::bigint[])")
         # $1 ids, $2 tokens. Returns those that belong to us and are only locked.
-        self.ours = made("select id from {schema}.message where id = any($1::bigint[]) and token = any($2::bigint[])")
+        ours = "from {schema}.message where id = any($1::bigint[]) and token = any($2::bigint[])"
+        self.ours = made(f"select id {ours}")
         self.mark = made("update {schema}.message set recovered = $3 where id = $1 and token = $2")
         # $1 ids, $2 tokens. Sizes of bodies that were too large for the claim.
-        self.sizes = self.ours.replace("select id", "select id, octet_length(body)", 1)
-        self.bodies = self.ours.replace("select id", "select id, body", 1)
+        self.sizes = made(f"select id, octet_length(body) {ours}")
+        self.bodies = made(f"select id, body {ours}")
         self.seen, self.share_keys, self.leave = made(_SEEN), made(_SHARE), made(_LEAVE)
         # $1 ids, $2 tokens, $3 attempts.
         self.attempts = made(

@@ -94,23 +94,10 @@ JOB_DETAILS: Final = Part(
     (Migration(1, "input and history of jobs", 1, _DETAILS),),
 )
 
-_INSERT: Final = """
-insert into {schema}.job as j
-select id, name, state, round, owner, attempt, error, progress, value, to_timestamp(started), tag,
-  statement_timestamp(), statement_timestamp(), statement_timestamp() + keep * interval '1 s'
-from unnest($1::text[], $2::text[], $3::text[], $4::int[], $5::text[], $6::int[], $7::text[], $8::bytea[], $9::bytea[],
-  $10::float8[], $11::text[], $12::float8[])
-  n (id, name, state, round, owner, attempt, error, progress, value, started, tag, keep)
-on conflict (id)"""
 _CANCEL: Final = f"""
 with cancelled as (update {{schema}}.job set state = 'cancelled', changed = statement_timestamp() where id = any(array(
   select id from {{schema}}.job where state in {OPEN} and @which for update)) returning 1)
 select exists (select from cancelled)"""
-_READ: Final = """
-select id, name, state, round, owner, attempt, error, progress, value, date_part('epoch', started), tag,
-  date_part('epoch', expires - now()), date_part('epoch', created), date_part('epoch', changed),
-  date_part('epoch', now() - changed)
-from {schema}.job"""
 # Five elements for each record: its other fields as JSON, then its progress, value, history and input.
 _READ_AS_VALUE: Final = """
 select array(select unnest(array[convert_to(json_build_array(id, name, state, round, owner, attempt, error,
@@ -120,21 +107,32 @@ select array(select unnest(array[convert_to(json_build_array(id, name, state, ro
 from {schema}.job where id = any($1::text[]))"""
 
 
-def _page(columns: tuple[str, ...], rows: str) -> str:
-    """Return the query of a list. Its values are a position, the limit, and those of the columns."""
-    conditions = [rows, "(created, id) < (timestamptz 'epoch' + $1::int8 * interval '1 microsecond', $2)"]
-    for place, column in enumerate(columns, 4):
-        conditions.append(f"{column} = ${place}")
-        if column == "name":
-            conditions.append(f"left(name, 255) = left(${place}, 255)")
-    return f"{_READ.replace('value', 'null')} where {' and '.join(conditions)} order by created desc, id desc limit $3"
+def _read(value: str = "value", more: str = "") -> str:
+    """Return a query of records without its condition. `value` is read as the result, and `more` adds columns."""
+    return f"""
+select id, name, state, round, owner, attempt, error, progress, {value}, date_part('epoch', started), tag,
+  date_part('epoch', expires - now()), date_part('epoch', created), date_part('epoch', changed),
+  date_part('epoch', now() - changed){more}
+from {{schema}}.job"""
 
 
-STATEMENTS: Final = {
-    **{name: _page(*one) for name, one in _LISTS.items()},
-    "add": f"with added as ({_INSERT} do nothing returning id) select array(select id from added)",
-    "put": f"""
-with written as ({_INSERT} do update set state = excluded.state, round = excluded.round, owner = excluded.owner,
+def _writes(detailed: bool) -> dict[str, str]:
+    """Return the statements that add and update records. If `detailed`, they also store `history` and `input`."""
+    columns = arrays = updates = ""
+    if detailed:
+        columns = ", history, input"
+        arrays = ", $13::bytea[], $14::bytea[]"
+        updates = "history = coalesce(excluded.history, j.history), input = coalesce(excluded.input, j.input), "
+    insert = f"""
+insert into {{schema}}.job as j
+select id, name, state, round, owner, attempt, error, progress, value, to_timestamp(started), tag,
+  statement_timestamp(), statement_timestamp(), statement_timestamp() + keep * interval '1 s'{columns}
+from unnest($1::text[], $2::text[], $3::text[], $4::int[], $5::text[], $6::int[], $7::text[], $8::bytea[], $9::bytea[],
+  $10::float8[], $11::text[], $12::float8[]{arrays})
+  n (id, name, state, round, owner, attempt, error, progress, value, started, tag, keep{columns})
+on conflict (id)"""
+    put = f"""
+with written as ({insert} do update set {updates}state = excluded.state, round = excluded.round, owner = excluded.owner,
     attempt = excluded.attempt, value = excluded.value, started = coalesce(excluded.started, j.started),
     error = case when excluded.started is null and excluded.error = '' then j.error else excluded.error end,
     progress = case when excluded.started is null then j.progress else excluded.progress end,
@@ -142,7 +140,23 @@ with written as ({_INSERT} do update set state = excluded.state, round = exclude
   where j.name = excluded.name and (j.round < excluded.round or j.round = excluded.round
     and (j.state in {OPEN} or j.state = 'cancelled' and excluded.state = 'cancelled'))
   returning id, tag)
-select coalesce(json_object_agg(id, tag)::text, 'null') from written""",
+select coalesce(json_object_agg(id, tag)::text, 'null') from written"""
+    return {"add": f"with added as ({insert} do nothing returning id) select array(select id from added)", "put": put}
+
+
+def _page(columns: tuple[str, ...], rows: str) -> str:
+    """Return the query of a list. Its values are a position, the limit, and those of the columns."""
+    conditions = [rows, "(created, id) < (timestamptz 'epoch' + $1::int8 * interval '1 microsecond', $2)"]
+    for place, column in enumerate(columns, 4):
+        conditions.append(f"{column} = ${place}")
+        if column == "name":
+            conditions.append(f"left(name, 255) = left(${place}, 255)")
+    return f"{_read(value='null')} where {' and '.join(conditions)} order by created desc, id desc limit $3"
+
+
+STATEMENTS: Final = {
+    **{name: _page(*one) for name, one in _LISTS.items()},
+    **_writes(detailed=False),
     "cancel": _CANCEL.replace(
         "@which",
         f"id = any($1::text || array(select id from {{schema}}.job where tag = $1 and state in {OPEN})) order by id",
@@ -180,7 +194,7 @@ with released as (
       and exists (select from {schema}.job where id = $2 and expires is null)
     order by id for update)) returning 1)
 select exists (select from released)""",
-    "read": f"{_READ} where id = any($1::text[])",
+    "read": f"{_read()} where id = any($1::text[])",
     "read as value": _READ_AS_VALUE.replace("@details", "null, null"),
     "tagged": "select id, state from {schema}.job where tag = $1",
     "tagged as value": "select array(select state || ' ' || id from {schema}.job where tag = $1)",
@@ -193,24 +207,9 @@ delete from {schema}.job where id = any(array(
 }
 
 
-def _with_details(sql: str) -> str:
-    """Return a write that also stores `history` and `input`. An input that stays is not written again."""
-    changes = {
-        "keep * interval '1 s'": "keep * interval '1 s', history, input",
-        "$12::float8[])": "$12::float8[], $13::bytea[], $14::bytea[])",
-        "tag, keep)": "tag, keep, history, input)",
-        "do update set ": "do update set history = coalesce(excluded.history, j.history), "
-        "input = coalesce(excluded.input, j.input), ",
-    }
-    for old, new in changes.items():
-        sql = sql.replace(old, new)
-    return sql
-
-
 DETAILED: Final = STATEMENTS | {
-    "add": _with_details(STATEMENTS["add"]),
-    "put": _with_details(STATEMENTS["put"]),
-    "read": STATEMENTS["read"].replace("\nfrom ", ", history\nfrom "),
+    **_writes(detailed=True),
+    "read": f"{_read(more=', history')} where id = any($1::text[])",
     "read as value": _READ_AS_VALUE.replace("@details", "history, null"),
     "read whole": _READ_AS_VALUE.replace("@details", "history, input"),
     "publish": "select {schema}.publish_job($1::text, $2::text, $3::text, $4::bytea, $5::bytea, $6::int, $7::float8, "

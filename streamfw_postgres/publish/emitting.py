@@ -19,7 +19,9 @@ _Fetch = Callable[[str, Sequence[Any]], Awaitable[Any]]
 _EMIT: Final = "select count(pg_logical_emit_message(true, $1, content)) from unnest($2::bytea[]) content"
 # $3 slot. These write nothing without the slot, because nobody could read it later.
 _IF_KEPT: Final = f"{_EMIT} where exists (select from pg_replication_slots where slot_name = $3 and {USABLE_SQL})"
-_IF_READ: Final = _IF_KEPT.replace("slot_name = $3", "slot_name = $3 and active")
+_IF_READ: Final = (
+    f"{_EMIT} where exists (select from pg_replication_slots where slot_name = $3 and active and {USABLE_SQL})"
+)
 
 
 async def emit(fetch: _Fetch, messages: Sequence[Outgoing], group: str, slots: EmitSlots) -> list[PublishError | None]:

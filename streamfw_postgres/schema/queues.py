@@ -10,7 +10,9 @@ from .migrations import Migration, Part
 from .order import ORDER_SQL
 from .publish_time import PUBLISH_TIME_SQL
 from .reserved import RESERVED_SQL, RESERVED_VERSION
-from .wakes import GATE_SQL, OWNERS_SQL, WAKES_SQL
+from .wake_gate import GATE_SQL
+from .wake_owners import OWNERS_SQL
+from .wakes import WAKES_SQL
 
 __all__ = ["QUEUES"]
 

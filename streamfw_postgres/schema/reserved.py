@@ -12,8 +12,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from .members import MEMBERS_SQL
-
 __all__ = ["DIVIDERS_SQL", "RESERVED_SQL", "RESERVED_VERSION", "RESERVE_PERMITS_SQL"]
 
 RESERVED_VERSION: Final = 11
@@ -25,23 +23,75 @@ comment on column {schema}.member.reserved is
 comment on column {schema}.member.total is 'The number of permits that this member divides with the others.';
 """
 
-_SHARE = (
-    MEMBERS_SQL[MEMBERS_SQL.index("create function") : MEMBERS_SQL.index("comment on function")]
-    .replace("create function", "create or replace function")
-    .replace("  taken int;\n", "  taken int;\n  divided int;\n")
-    .replace("permits = least(m.permits, used_)", "permits = least(m.permits, used_), total = limit_")
-    .replace("(consumer, token, until) values (consumer_, token_,", "(consumer, token, total, until)\n"
-        "    values (consumer_, token_, limit_,")
-    .replace(
-        "count(*), count(*) filter (where (m.since, m.token) < (joined, token_)), ",
-        "count(*) filter (where m.reserved is null),\n"
-        "    count(*) filter (where m.reserved is null and (m.since, m.token) < (joined, token_)),\n"
-        "    min(m.total), ",
-    )
-    .replace("into members, earlier, free", "into members, earlier, divided, free")
-    .replace("coalesce(limit_, members)", "coalesce(limit_, divided, members)")
-    .replace("and m.token <> token_);", "and m.token <> token_ and m.reserved is distinct from 0);")
-)  # fmt: skip
+_SHARE = """\
+create or replace function {schema}.share_keys(
+  consumer_ int, token_ bigint, lease_ float8, kept_ bigint, limit_ int, used_ int,
+  out mine bigint, out fair int, out allowed int, out fairly_allowed int, out again float8
+) returns setof record language plpgsql set search_path = pg_catalog, pg_temp as $body$
+declare
+  old record;
+  at timestamptz;
+  members int;
+  earlier int;
+  free bigint;
+  taken int;
+  divided int;
+  joined timestamptz;
+begin
+  select c.owner_token, c.owner_until into old from {schema}.consumer c where c.id = consumer_ for no key update;
+  if not found then
+    return;
+  end if;
+  at := clock_timestamp();
+  if old.owner_token > 0 and old.owner_until > at then
+    delete from {schema}.member m where m.consumer = consumer_;
+    return next;
+    return;
+  end if;
+  delete from {schema}.member m where m.consumer = consumer_ and m.token = any(array(
+    select o.token from {schema}.member o where o.consumer = consumer_ and o.until < at and o.token <> token_
+    for update skip locked));
+  update {schema}.member m set until = at + lease_ * interval '1 s', shards = m.shards & kept_,
+    permits = least(m.permits, used_), total = limit_
+  where m.consumer = consumer_ and m.token = token_ returning m.shards, m.permits, m.since into mine, allowed, joined;
+  if not found then
+    if kept_ <> 0 then
+      return next;
+      return;
+    end if;
+    insert into {schema}.member (consumer, token, total, until)
+    values (consumer_, token_, limit_, at + lease_ * interval '1 s')
+    returning since into joined;
+    mine := 0;
+    allowed := 0;
+  end if;
+  update {schema}.consumer c set owner_token = -1, owner_until = greatest(c.owner_until, at + lease_ * interval '1 s')
+  where c.id = consumer_;
+  -- Whoever came first has what cannot be divided, so a new member takes as little as possible.
+  select count(*) filter (where m.reserved is null),
+    count(*) filter (where m.reserved is null and (m.since, m.token) < (joined, token_)),
+    min(m.total), ~coalesce(bit_or(m.shards), 0),
+    coalesce(sum(m.permits), 0)
+  into members, earlier, divided, free, taken from {schema}.member m where m.consumer = consumer_;
+  -- With fewer permits than members, the last ones stand by.
+  members := least(members, coalesce(limit_, divided, members));
+  limit_ := coalesce(limit_, 0);
+  fair := case when earlier < members then 60 / members + (earlier < 60 % members)::int else 0 end;
+  fairly_allowed := case when earlier < members then limit_ / members + (earlier < limit_ % members)::int else 0 end;
+  allowed := allowed + greatest(0, least(fairly_allowed - allowed, limit_ - taken));
+  for shard in 0..59 loop
+    exit when bit_count(mine::bit(64)) >= fair;
+    if free & (1::bigint << shard) <> 0 then
+      mine := mine | (1::bigint << shard);
+    end if;
+  end loop;
+  update {schema}.member m set shards = mine, permits = allowed
+  where m.consumer = consumer_ and m.token = token_ and (m.shards, m.permits) <> (mine, allowed);
+  again := (select extract(epoch from min(m.until) - at) from {schema}.member m
+    where m.consumer = consumer_ and m.token <> token_ and m.reserved is distinct from 0);
+  return next;
+end $body$;
+"""
 
 # An expired row of a member counts until ``share_keys`` removes it, because the member may still renew it. A group that
 # was removed has no other processes to ask.

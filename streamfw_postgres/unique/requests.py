@@ -1,48 +1,45 @@
-"""The functions that publish a unique message, for each group by itself.
+"""Migrations 3 to 5 of unique messages: the functions that publish such a message, for each group separately.
+
+`replacements` has the latest functions. The theory holds for them too.
 
 Theory of operation
-    A request in an open transaction cannot rely on a waiting row, which may be handled before the commit and miss the
-    transaction's changes. Nor may it lock that row, because an ordered queue would stand still. So it inserts a row
-    of its own (`unique_key.pending`). At the commit, a deferred trigger merges the two if the old one still waits.
+    A request in an open transaction cannot rely on a waiting row: a handler may take that row before the commit, and
+    then misses the transaction's changes. Nor may the request lock the row, because an ordered queue would stand still.
+    So the request inserts a row of its own (`unique_key.pending`). At the commit, a deferred trigger merges the two
+    rows if the old row still waits.
 
-    A row that a handler may have seen cannot stand for a new request, because an inbox would drop it. It can be
-    replaced, since the replacement has a new message id. A row that takes over a request gets another `created_at`, so
-    that the late success of an earlier delivery does not end it.
+    A row that a handler may have seen cannot serve a new request, because an inbox would drop it as a duplicate. Such a
+    row can be replaced, since the replacement has a new message id. A row that serves a new request gets another
+    `created_at`, so that the late success of an earlier delivery does not end the row.
+
+    A replacement takes the place of the old row in the queue, so that frequent replacing does not keep the message at
+    the end of a backlog. But it stays at the end if it might overtake another message of its key. Up to 2,000 rows are
+    searched for such a message.
+
+    ``waiting_rows`` tries to lock the rows, because nothing else shows that a process has claimed them by row locks.
+    It then raises and catches an exception, which releases the locks and keeps the result.
 
     The functions run with their owner's rights, so the right to insert messages is all that a publisher needs.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
-from streamfw_postgres.schema.fair import FIRST_TURN
-from streamfw_postgres.schema.row_locks import ROW_LOCK_SQL
-from streamfw_postgres.schema.row_states import HOLDS_KEY_SQL
+__all__ = ["REQUESTS_SQL", "SEES_LOCKS_SQL", "WAKING_SQL"]
 
-__all__ = ["FREEING_SQL", "NAMING_SQL", "REQUESTS_SQL", "SEES_LOCKS_SQL", "WAKING_SQL"]
-
-_SETTINGS = "set search_path = pg_catalog, pg_temp set enable_seqscan = off set enable_bitmapscan = off set jit = off"
-_AGAIN = "created_at = m.created_at + interval '1 microsecond'"
-_LOOK = 2000  # rows behind a replaced one that are searched for its key
-
-_TABLE = """
+REQUESTS_SQL: Final = """
 alter table {schema}.unique_key add column pending bigint[], add column replacing boolean not null default false;
 comment on column {schema}.unique_key.pending is 'Rows of the open transaction, which its commit merges with ids.';
 grant select on {schema}.unique_migration to public;
-"""
 
-# Only an attempt to lock a row shows a claim by row locks. The exception gives the locks up and keeps the variable.
-_WAITING = f"""
-create function {{schema}}.waiting_rows(ids_ bigint[], retries boolean, holds boolean) returns bigint[]
-language plpgsql {_SETTINGS} as $body$
+create function {schema}.waiting_rows(ids_ bigint[], retries boolean, holds boolean) returns bigint[]
+language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set enable_bitmapscan = off set jit = off as $body$
 declare
-  waiting bigint[] := '{{}}';
+  waiting bigint[] := '{}';
 begin
   waiting := array(
-    select m.id from {{schema}}.message m where m.id = any(ids_) and m.token = 0
+    select m.id from {schema}.message m where m.id = any(ids_) and m.token = 0
       and (retries or m.attempt = 0 and m.recovered = 0 and not exists (
-        select from {{schema}}.claim_journal j where j.consumer = m.consumer and m.id = any(j.ids)))
+        select from {schema}.claim_journal j where j.consumer = m.consumer and m.id = any(j.ids)))
     for update of m skip locked);
   if not holds then
     raise sqlstate 'SF001';
@@ -51,72 +48,65 @@ begin
 exception when sqlstate 'SF001' or serialization_failure then
   return waiting;
 end $body$;
-"""
 
-# The same for a claim by advisory locks. Ours is shared, because a commit frees the key before its advisory locks.
-SEES_LOCKS_SQL: Final = _WAITING.replace("create function", "create or replace function").replace(
-    "m.token = 0", f"m.token = 0 and pg_try_advisory_xact_lock_shared({ROW_LOCK_SQL.format(q='m')})"
-)
-
-_REQUEST = f"""
-create function {{schema}}.request_unique(
+create function {schema}.request_unique(
   queue_ text, key_ text, if_waiting text, keep_for float8, id_ text, message_key text, headers_ bytea, body_ bytea,
   priority_ int, delay float8, alone boolean
-) returns text[] language plpgsql security definer {_SETTINGS} as $body$
+) returns text[] language plpgsql security definer set search_path = pg_catalog, pg_temp set enable_seqscan = off set enable_bitmapscan = off set jit = off as $body$
 declare
-  known {{schema}}.unique_key;
+  known {schema}.unique_key;
   replaces boolean := if_waiting = 'replace';
-  waiting bigint[] := '{{}}';
+  waiting bigint[] := '{}';
   served int[];
   added bigint[];
   doubles bigint[];
   how text;
 begin
   if not has_table_privilege(
-    coalesce(nullif(current_setting('role'), 'none'), session_user), '{{schema}}.message', 'insert'
+    coalesce(nullif(current_setting('role'), 'none'), session_user), '{schema}.message', 'insert'
   ) then
     raise insufficient_privilege using message = 'permission denied for table message';
   end if;
   if alone then
     perform set_config('lock_timeout', '5ms', true);
   end if;
-  if not exists (select from {{schema}}.consumer c where c.queue = queue_) then
-    perform {{schema}}.ensure_queue(queue_);
+  if not exists (select from {schema}.consumer c where c.queue = queue_) then
+    perform {schema}.ensure_queue(queue_);
   end if;
   loop
-    select * into known from {{schema}}.unique_key u where u.queue = queue_ and u.key = key_ for update;
+    select * into known from {schema}.unique_key u where u.queue = queue_ and u.key = key_ for update;
     exit when found;
-    insert into {{schema}}.unique_key (queue, key) values (queue_, key_) on conflict do nothing;
+    insert into {schema}.unique_key (queue, key) values (queue_, key_) on conflict do nothing;
   end loop;
   if known.pending is not null then
     if not replaces then
       return array['kept', known.message_id];
     end if;
-    delete from {{schema}}.message m where m.id = any(known.pending);
+    delete from {schema}.message m where m.id = any(known.pending);
   end if;
-  known.ids := array(select m.id from {{schema}}.message m where m.id = any(known.ids));
-  if known.ids <> '{{}}' then
-    waiting := {{schema}}.waiting_rows(known.ids, replaces, alone);
+  known.ids := array(select m.id from {schema}.message m where m.id = any(known.ids));
+  if known.ids <> '{}' then
+    waiting := {schema}.waiting_rows(known.ids, replaces, alone);
   end if;
-  served := array(select m.consumer from {{schema}}.message m where m.id = any(waiting));
-  if replaces and (waiting <> '{{}}' or known.pending is not null) then
+  served := array(select m.consumer from {schema}.message m where m.id = any(waiting));
+  if replaces and (waiting <> '{}' or known.pending is not null) then
     how := 'replaced';
   elsif known.until > clock_timestamp() then
     return array['kept', known.message_id];
-  elsif exists (select from {{schema}}.consumer c where c.queue = queue_ and c.id <> all(served)) then
+  elsif exists (select from {schema}.consumer c where c.queue = queue_ and c.id <> all(served)) then
     how := 'new';
   else
     how := 'kept';
   end if;
   if how = 'kept' and (alone or if_waiting = 'reject') then
-    update {{schema}}.message m set {_AGAIN} where alone and m.id = any(waiting);
+    update {schema}.message m set created_at = m.created_at + interval '1 microsecond' where alone and m.id = any(waiting);
     return array[how, known.message_id];
   end if;
   with stored as (
-    insert into {{schema}}.message (consumer, run_at, priority, message_id, key, headers, body)
+    insert into {schema}.message (consumer, run_at, priority, message_id, key, headers, body)
     select c.id, case when delay > 0 then clock_timestamp() + delay * interval '1 s' end,
       coalesce(nullif(priority_, 0), c.usual_priority), id_, message_key, headers_, body_
-    from {{schema}}.consumer c where c.queue = queue_ returning id, consumer)
+    from {schema}.consumer c where c.queue = queue_ returning id, consumer)
   select array_agg(s.id) filter (where s.consumer <> all(served)),
     array_agg(s.id) filter (where s.consumer = any(served))
   into added, doubles from stored s;
@@ -124,116 +114,158 @@ begin
     known.message_id := id_;
     known.until := case when keep_for > 0 then clock_timestamp() + keep_for * interval '1 s' else '-infinity' end;
   end if;
-  update {{schema}}.unique_key u set ids = known.ids || added, pending = doubles, replacing = replaces,
+  update {schema}.unique_key u set ids = known.ids || added, pending = doubles, replacing = replaces,
     message_id = known.message_id, until = known.until
   where u.queue = queue_ and u.key = key_;
   return array[how, known.message_id];
 end $body$;
-comment on function {{schema}}.request_unique is
+comment on function {schema}.request_unique is
   'Publishes to each group for which no message with this key waits, or replaces those that do. Returns what was done,
 and the id. alone: the statement is a transaction of its own, and gives up at once if another one holds the key.';
-"""
 
-# A replacement takes the place of the old row, so that frequent replacing does not keep it at the end of a backlog. It
-# stays at the end if it might overtake another message of its key.
-_MERGE = f"""
-create function {{schema}}.merge_unique() returns trigger language plpgsql security definer {_SETTINGS} as $body$
+create function {schema}.merge_unique() returns trigger language plpgsql security definer set search_path = pg_catalog, pg_temp set enable_seqscan = off set enable_bitmapscan = off set jit = off as $body$
 declare
-  known {{schema}}.unique_key;
-  fresh {{schema}}.message;
+  known {schema}.unique_key;
+  fresh {schema}.message;
   waiting bigint[];
   place bigint;
 begin
-  select * into known from {{schema}}.unique_key u where u.queue = new.queue and u.key = new.key;
+  select * into known from {schema}.unique_key u where u.queue = new.queue and u.key = new.key;
   if known.pending is null then
     return null;
   end if;
-  waiting := {{schema}}.waiting_rows(known.ids, known.replacing, true);
-  for fresh in select * from {{schema}}.message m where m.id = any(known.pending) loop
+  waiting := {schema}.waiting_rows(known.ids, known.replacing, true);
+  for fresh in select * from {schema}.message m where m.id = any(known.pending) loop
     place := (select max(w.id) from unnest(waiting) w (id)
-      where (select m.consumer from {{schema}}.message m where m.id = w.id) = fresh.consumer);
+      where (select m.consumer from {schema}.message m where m.id = w.id) = fresh.consumer);
     if known.replacing then
-      update {{schema}}.message m set {_AGAIN}, attempt = 0, recovered = 0,
+      update {schema}.message m set created_at = m.created_at + interval '1 microsecond', attempt = 0, recovered = 0,
         message_id = fresh.message_id, headers = fresh.headers, body = fresh.body
       where m.id = place and coalesce(m.run_at, fresh.run_at) is null and m.key is not distinct from fresh.key
-        and least(m.priority, {FIRST_TURN}) = least(fresh.priority, {FIRST_TURN})
+        and least(m.priority, 1073741824) = least(fresh.priority, 1073741824)
         and (m.key is null or (
-          select count(*) < {_LOOK} and count(*) filter (where x.key = m.key and x.id < fresh.id) = 0 from (
-            select n.id, n.key from {{schema}}.message n
+          select count(*) < 2000 and count(*) filter (where x.key = m.key and x.id < fresh.id) = 0 from (
+            select n.id, n.key from {schema}.message n
             where n.consumer = m.consumer and n.run_at is null and (n.priority, n.id) > (m.priority, m.id)
               and n.priority <= greatest(m.priority, fresh.priority)
-            order by n.priority, n.id limit {_LOOK}) x))
+            order by n.priority, n.id limit 2000) x))
       returning m.id into place;
-      delete from {{schema}}.message m
+      delete from {schema}.message m
       where m.id = any(waiting) and m.consumer = fresh.consumer and m.id is distinct from place;
     else
-      update {{schema}}.message m set {_AGAIN} where m.id = place;
+      update {schema}.message m set created_at = m.created_at + interval '1 microsecond' where m.id = place;
     end if;
     if place is null then
       known.ids := known.ids || fresh.id;
       known.message_id := fresh.message_id;
     else
-      delete from {{schema}}.message m where m.id = fresh.id;
+      delete from {schema}.message m where m.id = fresh.id;
     end if;
   end loop;
-  update {{schema}}.unique_key u set ids = known.ids, message_id = known.message_id, pending = null
+  update {schema}.unique_key u set ids = known.ids, message_id = known.message_id, pending = null
   where u.queue = new.queue and u.key = new.key;
   return null;
 end $body$;
-revoke execute on function {{schema}}.merge_unique() from public;
-create constraint trigger merge_unique after update on {{schema}}.unique_key deferrable initially deferred
-  for each row when (new.pending is not null) execute function {{schema}}.merge_unique();
-"""
+revoke execute on function {schema}.merge_unique() from public;
+create constraint trigger merge_unique after update on {schema}.unique_key deferrable initially deferred
+  for each row when (new.pending is not null) execute function {schema}.merge_unique();
+"""  # noqa: E501 - the text of a migration never changes
 
-REQUESTS_SQL: Final = _TABLE + _WAITING + _REQUEST + _MERGE
-WAKING_SQL: Final = (
-    _REQUEST.replace("create function", "create or replace function")
-    .replace("key, headers, body)", "key, headers, body, wakes)")
-    .replace("message_key, headers_, body_\n", "message_key, headers_, body_, not alone\n")
-)
+# In a caller's transaction, the new rows wake the subscribers at the commit.
+WAKING_SQL: Final = """
+create or replace function {schema}.request_unique(
+  queue_ text, key_ text, if_waiting text, keep_for float8, id_ text, message_key text, headers_ bytea, body_ bytea,
+  priority_ int, delay float8, alone boolean
+) returns text[] language plpgsql security definer set search_path = pg_catalog, pg_temp set enable_seqscan = off set enable_bitmapscan = off set jit = off as $body$
+declare
+  known {schema}.unique_key;
+  replaces boolean := if_waiting = 'replace';
+  waiting bigint[] := '{}';
+  served int[];
+  added bigint[];
+  doubles bigint[];
+  how text;
+begin
+  if not has_table_privilege(
+    coalesce(nullif(current_setting('role'), 'none'), session_user), '{schema}.message', 'insert'
+  ) then
+    raise insufficient_privilege using message = 'permission denied for table message';
+  end if;
+  if alone then
+    perform set_config('lock_timeout', '5ms', true);
+  end if;
+  if not exists (select from {schema}.consumer c where c.queue = queue_) then
+    perform {schema}.ensure_queue(queue_);
+  end if;
+  loop
+    select * into known from {schema}.unique_key u where u.queue = queue_ and u.key = key_ for update;
+    exit when found;
+    insert into {schema}.unique_key (queue, key) values (queue_, key_) on conflict do nothing;
+  end loop;
+  if known.pending is not null then
+    if not replaces then
+      return array['kept', known.message_id];
+    end if;
+    delete from {schema}.message m where m.id = any(known.pending);
+  end if;
+  known.ids := array(select m.id from {schema}.message m where m.id = any(known.ids));
+  if known.ids <> '{}' then
+    waiting := {schema}.waiting_rows(known.ids, replaces, alone);
+  end if;
+  served := array(select m.consumer from {schema}.message m where m.id = any(waiting));
+  if replaces and (waiting <> '{}' or known.pending is not null) then
+    how := 'replaced';
+  elsif known.until > clock_timestamp() then
+    return array['kept', known.message_id];
+  elsif exists (select from {schema}.consumer c where c.queue = queue_ and c.id <> all(served)) then
+    how := 'new';
+  else
+    how := 'kept';
+  end if;
+  if how = 'kept' and (alone or if_waiting = 'reject') then
+    update {schema}.message m set created_at = m.created_at + interval '1 microsecond' where alone and m.id = any(waiting);
+    return array[how, known.message_id];
+  end if;
+  with stored as (
+    insert into {schema}.message (consumer, run_at, priority, message_id, key, headers, body, wakes)
+    select c.id, case when delay > 0 then clock_timestamp() + delay * interval '1 s' end,
+      coalesce(nullif(priority_, 0), c.usual_priority), id_, message_key, headers_, body_, not alone
+    from {schema}.consumer c where c.queue = queue_ returning id, consumer)
+  select array_agg(s.id) filter (where s.consumer <> all(served)),
+    array_agg(s.id) filter (where s.consumer = any(served))
+  into added, doubles from stored s;
+  if how <> 'kept' then
+    known.message_id := id_;
+    known.until := case when keep_for > 0 then clock_timestamp() + keep_for * interval '1 s' else '-infinity' end;
+  end if;
+  update {schema}.unique_key u set ids = known.ids || added, pending = doubles, replacing = replaces,
+    message_id = known.message_id, until = known.until
+  where u.queue = queue_ and u.key = key_;
+  return array[how, known.message_id];
+end $body$;
+comment on function {schema}.request_unique is
+  'Publishes to each group for which no message with this key waits, or replaces those that do. Returns what was done,
+and the id. alone: the statement is a transaction of its own, and gives up at once if another one holds the key.';
+"""  # noqa: E501 - the text of a migration never changes
 
-# `place_unique` also returns the ids of the replaced messages, so that their jobs can end. The commit then removes no
-# other row, such as one whose handler has failed since the request.
-_REPLACED = """
-alter table {schema}.unique_key add column replaced bigint[];
-comment on column {schema}.unique_key.replaced is 'Rows that the commit of the open transaction may replace.';
-"""
-_PLACE = (
-    WAKING_SQL.replace("request_unique", "place_unique")
-    .replace("and the id. alone", "the id, and those of the replaced messages. alone")
-    .replace("  how text;\n", "  how text;\n  gone text[] := '{}';\n")
-    .replace(
-        "    delete from {schema}.message m where m.id = any(known.pending);\n",
-        "    gone := array(select m.message_id from {schema}.message m where m.id = any(known.pending));\n"
-        "    delete from {schema}.message m where m.id = any(known.pending);\n",
-    )
-    .replace(
-        "    how := 'replaced';\n",
-        "    how := 'replaced';\n"
-        "    gone := array(select unnest(gone) union\n"
-        "      select m.message_id from {schema}.message m where m.id = any(waiting));\n",
-    )
-    .replace(
-        "replacing = replaces,",
-        "replacing = replaces,\n    replaced = case when replaces and doubles is not null then waiting end,",
-    )
-    .replace("known.message_id];\nend $body$", "known.message_id] || gone;\nend $body$")
-)
-_MERGE_NAMED = (
-    _MERGE[: _MERGE.index("revoke execute")]
-    .replace("create function", "create or replace function")
-    .replace("waiting_rows(known.ids,", "waiting_rows(coalesce(known.replaced, known.ids),")
-    .replace("pending = null", "pending = null, replaced = null")
-)
-NAMING_SQL: Final = _REPLACED + _PLACE + _MERGE_NAMED
-
-# A replaced retry frees its key, and a replacement has its own age.
-FREEING_SQL: Final = _MERGE_NAMED.replace(
-    "    if known.replacing then\n",
-    "    if known.replacing then\n"
-    "      update {schema}.held_key h set until = now() from {schema}.message m\n"
-    f"      where m.id = any(waiting) and m.consumer = fresh.consumer and {HOLDS_KEY_SQL};\n",
-).replace(
-    f"{_AGAIN}, attempt = 0,",
-    "created_at = greatest(fresh.created_at, m.created_at + interval '1 microsecond'),\n        attempt = 0,",
-)
+# ``waiting_rows`` also notices rows that are claimed by advisory locks. It takes a shared lock, so that two requests do
+# not take each other for a handler: a commit frees the unique key before it frees its advisory locks.
+SEES_LOCKS_SQL: Final = """
+create or replace function {schema}.waiting_rows(ids_ bigint[], retries boolean, holds boolean) returns bigint[]
+language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set enable_bitmapscan = off set jit = off as $body$
+declare
+  waiting bigint[] := '{}';
+begin
+  waiting := array(
+    select m.id from {schema}.message m where m.id = any(ids_) and m.token = 0 and pg_try_advisory_xact_lock_shared(hashint8extended(m.id, m.tableoid::bigint))
+      and (retries or m.attempt = 0 and m.recovered = 0 and not exists (
+        select from {schema}.claim_journal j where j.consumer = m.consumer and m.id = any(j.ids)))
+    for update of m skip locked);
+  if not holds then
+    raise sqlstate 'SF001';
+  end if;
+  return waiting;
+exception when sqlstate 'SF001' or serialization_failure then
+  return waiting;
+end $body$;
+"""  # noqa: E501 - the text of a migration never changes

@@ -1,0 +1,13 @@
+"""A released migration is never edited, or two databases of one version would differ."""
+
+import json
+
+from .conftest import HERE, only
+
+
+@only("2c68d70f")
+def test_released_migrations_of_postgres_keep_their_text(release):
+    released = json.loads(release.then(HERE / "migrations.py"))
+    today = json.loads(release.now(HERE / "migrations.py"))
+    assert {"queues 9", "unique 6", "table_wakes 2"} <= released.keys()
+    assert {name: today[name] for name in released} == released
