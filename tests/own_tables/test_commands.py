@@ -184,3 +184,21 @@ async def test_a_requeued_row_has_no_deadline(db, kind, roles):
         assert not seen
         assert await letters.requeue() == 1
         await eventually(lambda: seen == ["é\\"])
+
+
+async def test_what_a_group_has_left_in_the_standard_table(db):
+    table = jobs()
+    moved = Subscription("job", "shop", source=table, dead_letter="job.dead")
+    await db.fill(1)
+    await db.sql(f"update job set dead_at = {db.at(-3600)}")
+    async with db.running() as app:
+        connection = app.connection()
+        await connection.create_group(Subscription("job", "shop", dead_letter="job.dead"), [])
+        await app.publish("job", 1)
+        await app.publish("job.dead", 2)
+        found = {(one.name, one.group): one for one in await connection.queues([moved])}
+        assert found["job", "shop"].waiting == 0
+        assert found["job", "shop (standard table)"].waiting == 1
+        assert found["job.dead", ""].waiting == 2
+        assert found["job.dead", ""].oldest >= 3500
+        assert await connection.withdraw("job", "shop (standard table)") == 1

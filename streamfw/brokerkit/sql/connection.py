@@ -334,7 +334,8 @@ class SqlConnection(
             if (other := found.get((one.name, one.group))) is not None and one.group:
                 found[one.name, one.group + _STANDARD] = replace(other, group=one.group + _STANDARD)
             elif other is not None:  # dead letters in both places
-                one = replace(other, waiting=(one.waiting or 0) + (other.waiting or 0))
+                oldest = max(one.oldest or 0.0, other.oldest or 0.0)
+                one = replace(other, waiting=(one.waiting or 0) + (other.waiting or 0), oldest=oldest)
             found[one.name, one.group] = one
         return list(found.values())
 
@@ -363,7 +364,8 @@ class SqlConnection(
 
     async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
         """See `Retrying.retries`."""
-        holds = subscription.ordered_by is not None and subscription.retries_hold_key
+        reader = self.standard.inserts and self.standard.inserts.routes.reader_for(subscription)
+        holds = reader is not None and reader.ordered and subscription.retries_hold_key
 
         async def work(session: Session) -> Sequence[RetryingMessage]:
             layout, standard = await self._layout_for(session, subscription)
@@ -393,6 +395,7 @@ class SqlConnection(
 
     async def withdraw(self, name: str, group: str) -> int:
         """See `Administration.withdraw`."""
+        group = group.removesuffix(_STANDARD)
         return await self.database.write(lambda session: self.standard.withdraw(session, name, group))
 
     async def check(self) -> Health:
