@@ -13,6 +13,8 @@ from .running import run
 from .service import Service
 from .site import Site, databases_of, servers
 
+pytestmark = pytest.mark.xdist_group("combinations")
+
 ONCE_BROKEN = [  # these need more than two values
     "source=lease using=asyncpg commits=slow order=key",
     "source=memory using=asyncpg outbox=always commits=slow order=key",

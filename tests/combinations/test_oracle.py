@@ -8,6 +8,8 @@ from .cases import Case
 from .ledger import LATE, OTHER, Item, Ledger
 from .oracle import JOBS_PER_PROCESS, LOG_LINES, OVERDUE, RATE, judge
 
+pytestmark = pytest.mark.xdist_group("combinations")
+
 A, B, C, FOREIGN = Item("a", 1), Item("a", 2), Item("c", 3), Item("a", 1, OTHER)
 STALE, UNWANTED = Item("s", 1, act="stale"), Item("u", 1, act="cancel")
 MANY = [Item("a", number) for number in range(RATE + 1)]

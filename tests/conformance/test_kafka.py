@@ -14,6 +14,8 @@ from streamfw_kafka import KafkaBroker
 from tests.kafka.kafka_cut import cut_everything
 from tests.services.kafka import Kafka
 
+from .inherited import GUARANTEES, soak_inherited
+
 QUICK: dict[str, Any] = {
     "create_topics": True,
     "partitions": 4,
@@ -24,6 +26,7 @@ QUICK: dict[str, Any] = {
 }
 
 
+@soak_inherited(*GUARANTEES)
 class TestKafka(BrokerConformance):
     grace = 15.0
     quiet = 0.5

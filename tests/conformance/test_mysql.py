@@ -8,7 +8,10 @@ import pytest
 from streamfw.testing.conformance import BrokerConformance
 from streamfw_mysql import MySqlBroker
 
+from .inherited import GUARANTEES, soak_inherited
 
+
+@soak_inherited(*GUARANTEES)
 class TestLeases(BrokerConformance):
     grace = 15.0
     patience = 25.0  # less than a lease

@@ -7,11 +7,13 @@ from dataclasses import replace
 import pytest
 
 from streamfw.broker import Broker
-from streamfw.testing.conformance import BrokerConformance
+from streamfw.testing.conformance import AppConformance, BrokerConformance
 from streamfw_postgres import PostgresBroker
 from streamfw_postgres.queue import Form
 from tests.services.pgbouncer import pgbouncer
 from tests.services.postgres import Postgres
+
+from .inherited import GUARANTEES, soak_inherited
 
 MAX_BODY = 2 * 1024 * 1024
 CUT = """select pg_terminate_backend(pid) from pg_stat_activity
@@ -47,11 +49,13 @@ class OnPostgres(BrokerConformance):
 
 
 @pytest.mark.usefixtures("migrated")
+@soak_inherited(*GUARANTEES)
 class TestPostgres18(OnPostgres):
     """The wheel's server, over a Unix socket."""
 
 
 @pytest.mark.usefixtures("migrated")
+@pytest.mark.soak  # another version
 class TestPostgres15(OnPostgres):
     """Debian's server, over TLS; it is there, and refuses the wrong password."""
 
@@ -64,6 +68,7 @@ class TestPostgres15(OnPostgres):
 
 
 @pytest.mark.usefixtures("migrated")
+@soak_inherited(AppConformance)  # tests/combinations runs apps on this form
 class TestRowLocks18(OnPostgres):
     """Every subscription by row locks."""
 
@@ -76,19 +81,20 @@ class TestRowLocks15(TestPostgres15):
     form = "rowlock"
 
 
+@pytest.mark.soak  # another form
 class TestAdvisoryLocks18(OnPostgres):
     """Every subscription by advisory locks."""
 
     form = "advisory"
 
 
-@pytest.mark.soak
 class TestAdvisoryLocks15(TestPostgres15):
     """The same on the older server."""
 
     form = "advisory"
 
 
+@pytest.mark.soak  # tests/combinations includes the pooler
 class TestBehindPgBouncer(OnPostgres):
     """Each transaction gets another server process, and there is no direct URL. The database is empty at first, so
     each feature also has to create its tables."""
@@ -105,7 +111,6 @@ class TestBehindPgBouncer(OnPostgres):
             )
 
 
-@pytest.mark.soak
 class TestRowLocksBehindPgBouncer(TestBehindPgBouncer):
     """The same by row locks."""
 

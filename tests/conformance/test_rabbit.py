@@ -12,7 +12,10 @@ from streamfw.testing.conformance import BrokerConformance
 from streamfw_rabbit import RabbitBroker
 from tests.services.rabbit import Rabbit
 
+from .inherited import GUARANTEES, soak_inherited
 
+
+@soak_inherited(*GUARANTEES)
 class OnRabbit(BrokerConformance):
     grace = 15.0
     quiet = 0.5
@@ -33,6 +36,7 @@ class OnRabbit(BrokerConformance):
         return True
 
 
+@pytest.mark.soak  # the fallback transport
 class TestOverAiormq(OnRabbit):
     """Deliveries, confirms and publishes through the client library."""
 

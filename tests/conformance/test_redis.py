@@ -5,7 +5,10 @@ import pytest
 from streamfw.testing.conformance import BrokerConformance
 from streamfw_redis import RedisBroker
 
+from .inherited import GUARANTEES, soak_inherited
 
+
+@soak_inherited(*GUARANTEES)
 class TestRedis(BrokerConformance):
     grace = 15.0
     patience = 60.0

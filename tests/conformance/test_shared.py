@@ -4,9 +4,12 @@ import pytest
 
 from streamfw import Shared
 from streamfw.broker import Subscription
+from streamfw.testing.conformance import AppConformance
 from streamfw_kafka import KafkaBroker, Topic
 from streamfw_postgres import Log, PostgresBroker
 from tests.conformance import test_kafka, test_postgres
+
+from .inherited import soak_inherited
 
 
 def share(monkeypatch, broker_type, source_of):
@@ -35,6 +38,7 @@ def common(databases):
     databases.drop(database)
 
 
+@soak_inherited(AppConformance)  # tests/combinations runs apps on this form
 class TestLog(test_postgres.OnPostgres):
     quiet = 0.2
 

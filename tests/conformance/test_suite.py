@@ -354,6 +354,7 @@ class TestBroken(BrokerConformance):
 """
 
 
+@pytest.mark.soak_for(mode="auto")  # another driver or path
 @pytest.mark.parametrize("mode", ["strict", "auto"])
 def test_a_stranger_runs_it(tmp_path: Path, mode: str) -> None:
     """In a project of its own, whatever its mode of pytest-asyncio; and failures explain themselves."""

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.faults.chores import chores_run
 from tests.services.postgres import Postgres
+
+pytestmark = pytest.mark.xdist_group("more-faults")
 
 
 async def test_chores_and_strikes_happen_once(database: Postgres, tmp_path: Path) -> None:

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.faults.order import order_run
 from tests.services.postgres import Postgres
+
+pytestmark = pytest.mark.xdist_group("more-faults")
 
 
 async def test_keys_stay_in_order_over_all_processes(database: Postgres, tmp_path: Path) -> None:

@@ -16,10 +16,13 @@ from streamfw_postgres import PostgresBroker
 from tests.helpers import worked_off
 from tests.services.postgres import Postgres
 
+pytestmark = pytest.mark.xdist_group("more-faults")
+
 ROOT = Path(__file__).parents[2]
 PORTION, KILLS = 200, 4
 
 
+@pytest.mark.soak_for(form="rowlock")  # another form of the same
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
 async def test_a_message_moves_exactly_once(database: Postgres, form: str) -> None:
     sql = await database.connect()

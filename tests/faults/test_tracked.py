@@ -7,6 +7,8 @@ import random
 from collections import Counter
 from pathlib import Path
 
+import pytest
+
 from streamfw import App, subscriber
 from streamfw.outbox import Tracked
 from streamfw_postgres import PostgresBroker, migrate
@@ -15,6 +17,8 @@ from tests.faults.tracked_member import AGAIN, NAME
 from tests.helpers import eventually, worked_off
 from tests.services.postgres import Postgres
 from tests.services.rabbit import Rabbit
+
+pytestmark = pytest.mark.xdist_group("more-faults")
 
 
 async def test_everything_that_was_published_is_handled(database: Postgres, rabbit: Rabbit, tmp_path: Path) -> None:

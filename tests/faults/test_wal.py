@@ -10,7 +10,10 @@ from tests.faults.wal import wal_run
 from tests.faults.wal_member import Mode
 from tests.services.postgres import OwnPostgres
 
+pytestmark = pytest.mark.xdist_group("faults")
 
+
+@pytest.mark.soak_for(mode=["shards", "fanout"])  # another form of the same
 @pytest.mark.parametrize("mode", ["leader", "shards", "fanout"])
 async def test_changes_have_their_effect_once_and_in_order(
     own_durable_postgres: OwnPostgres, tmp_path: Path, mode: Mode

@@ -4,6 +4,8 @@ import pytest
 
 from tests.faults.wal_operators import operators_run, steps_of
 
+pytestmark = pytest.mark.xdist_group("faults")
+
 KNOWN = [
     (0, [("rename key", "stopped"), ("drop domain", "behind"), ("table leaves", "stopped"), ("restore", "behind")]),
     (4, [("widen key", "behind"), ("reuse name", "stopped"), ("operation leaves", "running"), ("restore", "running")]),

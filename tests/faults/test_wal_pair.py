@@ -4,6 +4,8 @@ import pytest
 
 from tests.faults.wal_pair import History, hurried, pair_run
 
+pytestmark = pytest.mark.xdist_group("faults")
+
 ACCEPT = ("accept", "", "running")
 HISTORIES = {
     "a failover loses delivered rows": History(
@@ -39,6 +41,14 @@ LONG_HISTORIES = {
 }
 
 
+# another form of the same
+@pytest.mark.soak_for(
+    name=[
+        "an upgrade while log_host names the promoted standby",
+        "a crash of the standby copies nothing again",
+        "shards through an upgrade",
+    ]
+)
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", [*HISTORIES, *(pytest.param(one, marks=pytest.mark.soak) for one in LONG_HISTORIES)])
 async def test_each_change_arrives_or_a_gap_is_reported(name):

@@ -27,6 +27,8 @@ from tests.services.kafka import Kafka
 from tests.services.postgres import Postgres
 from tests.services.rabbit import Rabbit
 
+pytestmark = pytest.mark.xdist_group("embedded")
+
 ROOT = Path(__file__).parents[2]
 ROUNDS = 2
 WEBHOOKS = 329 * ROUNDS
@@ -97,6 +99,7 @@ def test_demo_on_embedded_postgres_agrees_although_a_worker_is_killed(home: Path
         assert not server_runs(home)
 
 
+@pytest.mark.soak_for(how=[signal.SIGTERM, signal.SIGKILL])  # another form of the same
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
 def test_demo_that_is_interrupted_leaves_nothing_behind(home: Path, how: signal.Signals) -> None:
     demo = subprocess.Popen(command(f"postgres+embedded://{home}", "--json"), cwd=ROOT, stdout=subprocess.DEVNULL)
@@ -112,6 +115,7 @@ def test_demo_that_is_interrupted_leaves_nothing_behind(home: Path, how: signal.
     assert not server_runs(home)
 
 
+@pytest.mark.soak  # a rare fault, or a repetition with more processes
 async def test_demo_on_a_server_touches_only_its_own_schemas(database: Postgres) -> None:
     connection = await database.connect()
     await connection.execute("create schema streamfw; create table streamfw.mine as select 1 as kept")
@@ -124,12 +128,14 @@ async def test_demo_on_a_server_touches_only_its_own_schemas(database: Postgres)
     await connection.close()
 
 
+@pytest.mark.soak  # a rare fault, or a repetition with more processes
 def test_demo_on_the_shared_reader_agrees_although_a_worker_is_killed(database: Postgres) -> None:
     report = result(run_demo(database.dsn, "--json", "--shared"))
     assert_agrees(report)
     assert report["killed"] is not None
 
 
+@pytest.mark.soak  # a rare fault, or a repetition with more processes
 async def test_demo_on_kafka_agrees_although_a_worker_is_killed(kafka: Kafka) -> None:
     broker = f"{kafka.url}/?create_topics=true&partitions=4"
     done = await asyncio.to_thread(run_demo, broker, "--json")
@@ -139,6 +145,7 @@ async def test_demo_on_kafka_agrees_although_a_worker_is_killed(kafka: Kafka) ->
     assert done.stderr == ""
 
 
+@pytest.mark.soak  # a rare fault, or a repetition with more processes
 async def test_demo_on_rabbitmq_agrees_although_a_worker_is_killed(rabbit: Rabbit) -> None:
     done = await asyncio.to_thread(run_demo, rabbit.url, "--json")
     report = result(done)
@@ -148,6 +155,8 @@ async def test_demo_on_rabbitmq_agrees_although_a_worker_is_killed(rabbit: Rabbi
     assert rabbit.password not in done.stdout
 
 
+# another form of the same
+@pytest.mark.soak_for(broker=["redis://me:secret@127.0.0.1:1", "amqp://me:secret@127.0.0.1:1"])
 @pytest.mark.parametrize(
     ("broker", "says"),
     [

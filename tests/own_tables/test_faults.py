@@ -68,6 +68,8 @@ async def test_a_row_that_kills_its_process_is_dead_after_a_delivery_alone(db):
     assert await db.column("select n from job where why like '%died%' or why like 'ProcessDied%'") == [3]
 
 
+@pytest.mark.soak_for(db=["mysql", "postgres"], form="lease")  # another form of the same
+@pytest.mark.soak_for(form="advisory")
 async def test_a_handler_outlasts_its_lease(db, form, monkeypatch):
     monkeypatch.setattr("streamfw_postgres.own.opening.IDLE", 1.0)
     await db.fill(1)
@@ -163,6 +165,8 @@ async def test_a_transaction_whose_statement_leaves_the_row_pending_commits_noth
     assert await db.count("effect") == 0
 
 
+@pytest.mark.soak_for(form=["rowlock", "advisory"], transactional=True)  # another form of the same
+@pytest.mark.soak_for(form="lease", transactional=False)
 @without("sqlite")
 @pytest.mark.parametrize("transactional", [False, True])
 async def test_cut_connections_lose_nothing(db, form, transactional):

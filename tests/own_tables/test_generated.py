@@ -9,6 +9,7 @@ from .trials import try_tables
 pytestmark = pytest.mark.timeout(300)
 
 
+@pytest.mark.soak_for(db="postgres")  # another form of the same
 async def test_each_row_of_any_table_is_handled(db):
     await try_tables(db, [*range(11), 211])  # that one has a question mark in the name of a value
 

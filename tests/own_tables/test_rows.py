@@ -235,6 +235,7 @@ async def test_a_shared_commit(db, form):
     assert await db.column("select n from effect order by n") == [*range(1, 15), *range(16, 41)]
 
 
+@pytest.mark.soak_for(db=["mysql", "postgres"], form="lease", transactional=True)  # another form of the same
 @without("rowlock")
 @pytest.mark.parametrize("transactional", [False, True])
 async def test_order_by_key_over_processes_and_retries(db, form, transactional):

@@ -9,6 +9,9 @@ from benchmarks.common.rabbit_queue import NAME, Node, acknowledged, channel, fi
 from benchmarks.scenarios.rabbit.jobs import READERS, SENDERS, publishing, reading
 from tests.services.rabbit import Rabbit, RabbitServerError
 
+# A benchmark checks its own results.
+pytestmark = pytest.mark.soak
+
 COUNT = 150
 PEERS = ("FastStream",)
 

@@ -29,6 +29,9 @@ from tests.services import kafka as services
 from tests.services._homes import free_port
 from tests.services.kafka import ONE, Kafka, OwnKafka
 
+# The other tests use these servers all the time.
+pytestmark = pytest.mark.soak
+
 ROOT = Path(__file__).parents[2]
 MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
 

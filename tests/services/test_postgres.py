@@ -18,6 +18,9 @@ from tests.helpers import eventually
 from tests.services import postgres as services
 from tests.services.postgres import NEWEST, OLDEST, Databases, OwnPostgres, Postgres
 
+# The other tests use these servers all the time.
+pytestmark = pytest.mark.soak
+
 ROOT = Path(__file__).parents[2]
 
 

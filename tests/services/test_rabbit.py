@@ -26,6 +26,9 @@ from tests.services._rabbit_control import term
 from tests.services._rabbit_root import programs
 from tests.services.rabbit import OwnRabbit, Rabbit, RabbitServerError, Vhosts
 
+# The other tests use these servers all the time.
+pytestmark = pytest.mark.soak
+
 ROOT = Path(__file__).parents[2]
 
 

@@ -73,6 +73,7 @@ def test_one_command_keeps_its_queues_and_answers_long_polls_at_its_end(tmp_path
         assert f"https://127.0.0.1/sqs/111111111111/{queue.name}" in server.sqs.list_queues()["QueueUrls"]
 
 
+@pytest.mark.soak  # a rare fault, or a repetition with more processes
 def test_malformed_and_oversized_requests_on_postgres_15(database15, tmp_path):
     with (
         Server(tmp_path, "--broker", database15.dsn, keys=False) as server,

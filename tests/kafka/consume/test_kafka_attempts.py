@@ -65,7 +65,7 @@ async def text_of(kafka, name):
 @pytest.mark.parametrize(
     ("form", "count", "deadly", "deliveries"),
     [
-        ("workers", 1000, [500], 3),
+        pytest.param("workers", 1000, [500], 3, marks=soak),
         ("transactional", 20, [11], 3),
         pytest.param("single", 1000, [0], 3, marks=soak),
         pytest.param("ordered", 1000, [999], 3, marks=soak),

@@ -160,6 +160,7 @@ async def test_stopping_while_partitions_move_blocks_nobody(kafka: Kafka) -> Non
     assert await committed(kafka, name, group) == dict.fromkeys(range(4), 5)
 
 
+@pytest.mark.soak_for(away="killed")  # another form of the same
 @pytest.mark.parametrize("away", ["frozen", "killed"])
 async def test_closing_is_bounded_while_the_server_is_away(own_kafka: OwnKafka, away: str) -> None:
     kafka = own_kafka.facts

@@ -737,6 +737,7 @@ async def test_a_server_that_is_away_is_unavailable() -> None:
         assert time.monotonic() - began < 25, "its own timeout, not the default"
 
 
+@pytest.mark.soak  # a rare fault, or a repetition with more processes
 async def test_a_server_that_goes_and_comes(own_kafka: OwnKafka) -> None:
     """Away: surely not stored, and not stored after all when it is back. Silent: nobody knows. Order and sequence
     numbers go on; then the same while it publishes and asks all the time, with time enough."""
@@ -815,6 +816,7 @@ async def publish_through_restarts(own_kafka: OwnKafka) -> None:
     assert sum(map(len, by_name.values())) == len(stored)
 
 
+@pytest.mark.soak  # three nodes overload two cores
 async def test_the_loss_of_a_leader_is_nothing_to_who_publishes(own_kafka_cluster: OwnKafka) -> None:
     kafka = own_kafka_cluster.facts
     topic = await kafka.create_topic(new_name(), partitions=3)

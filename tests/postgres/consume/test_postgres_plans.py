@@ -26,6 +26,8 @@ from tests.helpers import eventually
 from tests.postgres.postgres_kit import ack, fetch, kit
 from tests.services.postgres import Postgres
 
+pytestmark = pytest.mark.soak_for(filled="database15")  # another version
+
 MILLION = 1_000_000
 FILL = f"""
 insert into streamfw.message (consumer, priority, message_id, body)

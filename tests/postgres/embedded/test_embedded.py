@@ -33,6 +33,8 @@ from streamfw_postgres.embedded.steps import Steps, lock_file, run, try_lock
 from tests.helpers import eventually
 from tests.services.postgres import free_port
 
+pytestmark = pytest.mark.xdist_group("embedded")
+
 ROOT = Path(__file__).parents[3]
 AS_ROOT = os.geteuid() == 0
 
@@ -233,6 +235,7 @@ async def test_every_way_in_asks_for_the_password(home: Path) -> None:
         assert (home / "password").read_text().strip() == facts.password
 
 
+@pytest.mark.soak  # a rare state, with several processes
 async def test_two_servers_have_two_passwords(tmp_path: Path) -> None:
     async with embedded(tmp_path / "a") as first, embedded(tmp_path / "b") as second:
         assert first.password != second.password
@@ -275,6 +278,7 @@ async def test_root_runs_the_server_as_a_plain_account_others_as_themselves(home
         assert (home / "password").stat().st_uid == os.geteuid()
 
 
+@pytest.mark.soak  # a rare state, with several processes
 async def test_an_account_can_be_named_and_its_data_directory_keeps_it(home: Path) -> None:
     name = "nobody" if AS_ROOT else Account.ours().name
     async with embedded(home, user=name):
@@ -294,6 +298,7 @@ async def test_an_account_that_cannot_be_is_refused(home: Path, name: str) -> No
     assert not (home / "data").exists()
 
 
+@pytest.mark.soak  # a rare state, with several processes
 async def test_a_path_where_the_servers_account_cannot_go(tmp_path: Path) -> None:
     closed = tmp_path / "closed"
     closed.mkdir(mode=0o700)
@@ -364,6 +369,7 @@ async def test_the_first_is_killed_and_the_last_stops_the_server(home: Path) -> 
         assert server(home).state() is State.STOPPED
 
 
+@pytest.mark.soak  # a rare state, with several processes
 @pytest.mark.usefixtures("used_before")
 async def test_all_are_killed_and_the_next_adopts_and_stops_the_server(home: Path) -> None:
     async with user(home) as first, user(home) as second:
@@ -379,6 +385,7 @@ async def test_all_are_killed_and_the_next_adopts_and_stops_the_server(home: Pat
     assert list((home / "users").iterdir()) == []
 
 
+@pytest.mark.soak  # a rare state, with several processes
 async def test_many_first_users_at_once_start_one_server(home: Path) -> None:
     async def use() -> tuple[object, int]:
         async with user(home) as each:
@@ -399,6 +406,7 @@ async def test_many_first_users_at_once_start_one_server(home: Path) -> None:
     assert (home / "server.log").read_text().count("ready to accept connections") == 1
 
 
+@pytest.mark.soak  # a rare state, with several processes
 @pytest.mark.usefixtures("used_before")
 async def test_users_that_come_and_go_at_once_always_find_a_server(home: Path) -> None:
     async def use() -> None:
@@ -412,6 +420,7 @@ async def test_users_that_come_and_go_at_once_always_find_a_server(home: Path) -
     assert server(home).state() is State.STOPPED
 
 
+@pytest.mark.soak  # a rare state, with several processes
 @pytest.mark.usefixtures("used_before")
 async def test_a_forked_child_that_did_not_join_keeps_neither_the_server_nor_the_locks(home: Path) -> None:
     async with user(home, "--fork") as first:
@@ -431,6 +440,7 @@ async def test_a_forked_child_that_did_not_join_keeps_neither_the_server_nor_the
 # ---------------------------------------------------------------------- crashes
 
 
+@pytest.mark.soak  # a rare state, with several processes
 async def test_a_user_killed_in_the_middle_of_initdb(home: Path) -> None:
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "tests.postgres.embedded_user", str(home)), cwd=ROOT, stdin=subprocess.PIPE
@@ -443,6 +453,7 @@ async def test_a_user_killed_in_the_middle_of_initdb(home: Path) -> None:
         assert list(home.glob("data.new.*")) == []
 
 
+@pytest.mark.soak  # a rare state, with several processes
 @pytest.mark.usefixtures("used_before")
 async def test_a_half_finished_initdb_is_thrown_away(home: Path) -> None:
     async with embedded(home):
@@ -537,6 +548,7 @@ async def test_a_server_started_by_hand_on_the_data_is_not_touched(home: Path) -
             other.send_signal(signal.SIGINT)
 
 
+@pytest.mark.soak  # a rare state, with several processes
 @pytest.mark.usefixtures("used_before")
 async def test_a_server_that_is_shutting_down_is_waited_for_and_started_again(home: Path) -> None:
     async with user(home) as first:
@@ -568,6 +580,7 @@ async def test_a_server_that_does_not_start_tells_why_and_the_next_may_do_better
         assert await fetch(facts, "select 1") == 1
 
 
+@pytest.mark.soak  # a rare state, with several processes
 @pytest.mark.usefixtures("used_before")
 async def test_a_server_that_nobody_sees_start_or_stop_is_told_about_and_left_alone(home: Path) -> None:
     async with embedded(home):
@@ -754,6 +767,7 @@ def installed_package() -> Path:
     return binaries.wheel_binaries(Account.ours()).parents[1]
 
 
+@pytest.mark.soak  # a rare state, with several processes
 async def test_programs_that_the_account_cannot_reach_are_copied_once(
     home: Path, closed_wheel: Path, open_directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

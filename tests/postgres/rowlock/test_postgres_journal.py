@@ -257,6 +257,7 @@ async def _drain(on: Kit, source: RowLockSource, poison: bytes) -> int:
     return handled
 
 
+@pytest.mark.soak  # tests/guarantees has the promise
 async def test_one_crashing_row_among_a_thousand_makes_one_dead_letter(on: Kit) -> None:
     await on.open("q", "g")
     await on.connection.publish([outgoing("q", str(n).encode()) for n in range(1000)])

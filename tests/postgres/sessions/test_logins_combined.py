@@ -104,6 +104,7 @@ def pair(services_directory):
         yield primary.facts, standby.facts
 
 
+@pytest.mark.soak_for(driver=["psycopg", "psycopg_async"])  # another driver or path
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg", "psycopg_async"])
 async def test_an_own_engine_leaves_a_standby(pair, driver):
     (primary, standby), seen, blocking = pair, [], driver == "psycopg"

@@ -18,6 +18,8 @@ from streamfw_postgres import Log
 from tests.helpers import eventually
 from tests.services.pgbouncer import pgbouncer
 
+pytestmark = pytest.mark.soak_for(server="database15")  # another version
+
 LONG = 600.0
 PUBLISH = "select streamfw.publish('jobs', $1, key => 'a')"
 

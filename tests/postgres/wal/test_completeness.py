@@ -15,6 +15,8 @@ from tests.helpers import eventually, pumps_of
 from .kit import Order, app_of
 from .mirrors import Follower, caught_up, drop_slots, made, newest
 
+pytestmark = pytest.mark.soak_for(server="database15")  # another version
+
 TEN = "insert into orders select g, 'tea' from generate_series(1, 10) g"
 TEXTS = f"""create table t (id int primary key, n int, big text);
 insert into t select g, 0, {LARGE.format(150)} from generate_series(1, 40) g"""

@@ -18,7 +18,10 @@ from tests.services.postgres import Postgres
 
 from .kit import Order, app_of
 
+pytestmark = pytest.mark.soak_for(server="database15")  # another version
 
+
+@pytest.mark.soak_for(identity="using index by_item")  # another driver or path
 @pytest.mark.parametrize("identity", ["default", "full", "using index by_item"])
 async def test_rows_that_exist_come_before_their_changes(
     server: Postgres, sql: asyncpg.Connection[Any], identity: str

@@ -26,6 +26,8 @@ from tests.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, out
 from tests.rabbit.rabbit_kit import TransportName, rig
 from tests.services.rabbit import Rabbit
 
+pytestmark = pytest.mark.soak_for(transport="aiormq")  # the fallback transport
+
 
 def letter(dead: str, name: str, group: str, body: bytes = b"x", **options: Any) -> Outgoing:
     headers = {ERROR: "broken", ORIGIN: name, ORIGIN_GROUP: group, ORIGIN_ATTEMPT: "1", "tenant": "acme"}

@@ -19,6 +19,8 @@ from tests.rabbit.rabbit_broker_kit import new_name, raw
 from tests.rabbit.rabbit_kit import TransportName
 from tests.services.rabbit import Rabbit
 
+pytestmark = pytest.mark.soak_for(transport="aiormq")  # the fallback transport
+
 
 @pytest.fixture
 def broker(rabbit: Rabbit, transport: TransportName) -> RabbitBroker:

@@ -28,6 +28,8 @@ from tests.helpers import eventually, pumps_of
 from tests.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, outgoing, send, source_of
 from tests.services.rabbit import Rabbit
 
+pytestmark = pytest.mark.soak_for(transport="aiormq")  # the fallback transport
+
 # ---------------------------------------------------------------------- the ladder
 
 

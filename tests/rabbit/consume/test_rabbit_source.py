@@ -36,6 +36,8 @@ from tests.rabbit.rabbit_kit import TransportName
 from tests.services.proxy import Proxy
 from tests.services.rabbit import OwnRabbit, Rabbit
 
+pytestmark = pytest.mark.soak_for(transport="aiormq")  # the fallback transport
+
 
 async def fill(connection: RabbitConnection, name: str, count: int) -> None:
     assert await send(connection, *(outgoing(name, b"%d" % n, key="one") for n in range(count))) == [None] * count
@@ -312,6 +314,7 @@ async def test_an_app_ends_with_a_clear_error_when_its_queue_is_gone(rabbit: Rab
         await lives()
 
 
+@pytest.mark.soak  # a rare fault, or a repetition with more processes
 async def test_every_subscriber_consumes_again_after_a_restart(own_rabbit: OwnRabbit, transport: TransportName) -> None:
     """Red while the server is away, green when there is a ConsumeOk again, and nothing lost."""
     handled: dict[str, set[int]] = {"a": set(), "b": set()}

@@ -24,6 +24,8 @@ from tests.rabbit.rabbit_broker_kit import Raw, new_name, outgoing
 from tests.rabbit.rabbit_kit import Rig, TransportName, options
 from tests.services.rabbit import Rabbit
 
+pytestmark = pytest.mark.soak_for(transport="aiormq")  # the fallback transport
+
 # A header of as many bytes fills a frame: of 131072, that has 8 of its own, and 12, 2 of flags, 4 for the table, 9 for
 # the header's name and lengths.
 FULL = 131072 - 8 - 12 - 2 - 4 - 9

@@ -333,6 +333,7 @@ async def test_a_server_that_is_away_is_unavailable_in_time(own_rabbit: OwnRabbi
         await eventually(well, 20)
 
 
+@pytest.mark.soak_for(transport="aiormq")  # the fallback transport
 async def test_a_queue_that_confirms_nothing_keeps_no_other_from_publishing(
     own_rabbit: OwnRabbit, transport: TransportName
 ) -> None:
@@ -374,6 +375,7 @@ async def test_what_waits_to_be_sent_is_answered_when_the_connection_closes(rabb
         assert await waiting == [Unavailable, Unavailable]
 
 
+@pytest.mark.soak_for(transport="aiormq")  # the fallback transport
 async def test_an_alarm_is_seen_bounded_and_survived(own_rabbit: OwnRabbit, transport: TransportName) -> None:
     options = {"transport": transport, "blocked_timeout": 0.5, "publish_timeout": 600.0}
     async with connected(own_rabbit.facts, **options) as connection, member(connection, "orders") as taker:
@@ -405,6 +407,7 @@ def source_is_well(taker: object) -> bool:
     return bool(source.health().ok)
 
 
+@pytest.mark.soak_for(transport="aiormq")  # the fallback transport
 async def test_a_frozen_server_is_an_unknown_outcome_in_time(own_rabbit: OwnRabbit, transport: TransportName) -> None:
     options = {"transport": transport, "publish_timeout": 2.0, "window": 2}
     async with connected(own_rabbit.facts, **options) as connection, member(connection, "orders") as taker:

@@ -25,6 +25,8 @@ from tests.rabbit.rabbit_kit import TransportName
 from tests.services._homes import free_port
 from tests.services.rabbit import Rabbit
 
+pytestmark = pytest.mark.soak_for(transport="aiormq")  # the fallback transport
+
 
 @pytest.fixture
 async def connection(rabbit: Rabbit) -> AsyncIterator[RabbitConnection]:

@@ -17,6 +17,8 @@ import pytest
 
 from streamfw.app.process import _run
 
+pytestmark = pytest.mark.slow
+
 HEAD = """
 import asyncio, sys
 from collections.abc import AsyncIterator

@@ -9,6 +9,8 @@ import pytest
 
 from tests.unit.app.test_process import LOOPS, program
 
+pytestmark = pytest.mark.slow
+
 SERVICE = """
 import concurrent.futures, hashlib, logging, multiprocessing, os, re, signal, threading, time
 import streamfw.app.deadline

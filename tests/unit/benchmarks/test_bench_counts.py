@@ -12,6 +12,8 @@ from benchmarks import counts
 from benchmarks.harness import ROOT
 from streamfw import Batch
 
+pytestmark = pytest.mark.slow
+
 ALLOWED = 0.1  # calls a message: ten for a batch of a hundred; one for each message is 1.0
 AGAIN = "if it is meant, store the new one: `python -m benchmarks --baseline`"
 

@@ -36,6 +36,8 @@ from benchmarks.harness.document import PUBLISHED, load, new_run, resumed, store
 from benchmarks.harness.measuring import Rounds
 from benchmarks.harness.running import Options, run_all
 
+pytestmark = pytest.mark.slow
+
 READ = quiet.read
 
 

@@ -14,6 +14,8 @@ from benchmarks.scenarios.sqlite import STANDARD, Table
 from streamfw.broker import Subscription
 from streamfw.memory.broker import MemoryBroker
 
+pytestmark = pytest.mark.slow
+
 
 def test_the_source_loop_handles_and_acknowledges_exactly_its_count():
     broker, handled = MemoryBroker(), []

@@ -15,6 +15,8 @@ from benchmarks.scenarios import log_readers
 from benchmarks.scenarios.transports import pages, scenario, section
 from benchmarks.scenarios.transports.grid import BROKERS, CONTROL, DECODING, FROM_A_TABLE, READERS, WrongIds, check_ids
 
+pytestmark = pytest.mark.slow
+
 
 def test_ids_may_come_in_any_order():
     check_ids(range(3), processed=[2, 0, 1], worked=[1, 2, 0])

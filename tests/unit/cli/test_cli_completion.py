@@ -16,6 +16,8 @@ import pytest
 
 from streamfw.cli.completion import complete_app, completing, join_colons
 
+pytestmark = pytest.mark.slow
+
 SHOP = "import streamfw\napp = streamfw.App()\napply = 3\n"
 BINARIES = str(Path(sys.executable).parent)
 

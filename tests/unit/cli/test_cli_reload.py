@@ -19,7 +19,7 @@ from tests.unit.cli_rig import SERVICE, SLOW, Running, Start, starting
 BROKEN = "if True\n    pass"
 
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.timeout(180), pytest.mark.slow]
 
 
 @pytest.fixture
@@ -78,6 +78,7 @@ def test_a_drain_is_bounded(start: Start) -> None:
     assert running.end() == 0
 
 
+@pytest.mark.soak  # a rare state, with several processes
 def test_a_handler_that_blocks_does_not_stop_a_reload(start: Start) -> None:
     running = start("service:app", "--reload", BODY="block", DRAIN="0")
     running.until_noted("began")
@@ -105,6 +106,7 @@ def test_a_mistake_in_the_new_code_waits_for_the_next_change(start: Start) -> No
     assert running.end() == 0
 
 
+@pytest.mark.soak  # a rare state, with several processes
 @pytest.mark.parametrize("source", [BROKEN, SERVICE + "\napp = wrong", SERVICE + "\napp = refused", "no_app = 1"])
 def test_a_signal_while_it_waits_for_a_change(start: Start, source: str, tmp_path: Path) -> None:
     (tmp_path / "other.py").write_text(source)
@@ -113,6 +115,7 @@ def test_a_signal_while_it_waits_for_a_change(start: Start, source: str, tmp_pat
     assert running.end() == 0
 
 
+@pytest.mark.soak  # a rare state, with several processes
 def test_a_signal_and_a_change_while_the_code_is_imported(start: Start, tmp_path: Path) -> None:
     (tmp_path / "slow.py").write_text(SLOW)
     running = start("slow:app", "--reload")
@@ -146,6 +149,7 @@ def test_a_crashed_worker_comes_back(start: Start) -> None:
     assert running.end() == 0
 
 
+@pytest.mark.soak  # a rare state, with several processes
 def test_a_hangup_is_like_a_change(start: Start) -> None:
     running = start("service:app", "--reload", "--workers", "2")
     old = running.until_runs(2)
@@ -163,6 +167,7 @@ def test_the_end_of_the_parent_drains_the_worker(start: Start) -> None:
     assert running.noted("ended") == workers
 
 
+@pytest.mark.soak  # a rare state, with several processes
 def test_many_changes_at_once_are_one(start: Start) -> None:
     running = start("service:app", "--reload")
     running.until_runs(1)

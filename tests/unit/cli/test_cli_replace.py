@@ -19,7 +19,7 @@ AWAY = SERVICE + "\napp = away\n"
 BRITTLE = SERVICE.replace('note("ran")', 'note("ran"); asyncio.get_running_loop().call_later(0.2, os._exit, 3)', 1)
 
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.timeout(180), pytest.mark.slow]
 
 
 @pytest.fixture
@@ -102,6 +102,7 @@ def test_what_is_mended_replaces_them(start: Start) -> None:
     assert running.end() == 0
 
 
+@pytest.mark.soak  # a rare state, with several processes
 def test_another_hangup_gives_up_a_successor_that_waits(start: Start) -> None:
     running = start("service:app", "--workers", "2")
     running.until_runs(2)
@@ -130,6 +131,7 @@ def test_a_signal_while_a_successor_waits(start: Start) -> None:
     running.until(running.nobody_left, "no worker is left")
 
 
+@pytest.mark.soak  # a rare state, with several processes
 def test_a_successor_takes_the_place_of_one_that_died_meanwhile(start: Start) -> None:
     running = start("service:app", "--supervise")
     (old,) = running.until_runs(1)
@@ -144,6 +146,7 @@ def test_a_successor_takes_the_place_of_one_that_died_meanwhile(start: Start) ->
     assert running.end() == 0
 
 
+@pytest.mark.soak  # a rare state, with several processes
 def test_a_hangup_ends_the_pause_of_one_that_crashed(start: Start) -> None:
     running = start("service:app", "--workers", "2")
     old = running.until_runs(2)

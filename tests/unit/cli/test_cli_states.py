@@ -12,6 +12,8 @@ from tests.unit.cli_rig import starting
 from tests.unit.kept_broker import runner
 from tests.unit.observe.http.test_http import port_of
 
+pytestmark = pytest.mark.slow
+
 SHOP = """
 import asyncio
 from streamfw import App, Backoff, subscriber

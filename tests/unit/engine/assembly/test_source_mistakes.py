@@ -34,6 +34,7 @@ def built(broker: Broker, source: object, **options: Any) -> bool:
     return True
 
 
+@pytest.mark.soak_for(options={"ordered_by": "key", "dead_letter": None})  # the same values again
 @pytest.mark.filterwarnings("ignore:Possible nested set:FutureWarning")  # of a pattern that is no text
 @pytest.mark.parametrize(
     ("broker", "source"),

@@ -11,11 +11,14 @@ from pathlib import Path
 from typing import Annotated
 
 import msgspec
+import pytest
 
 from streamfw import App, Attempt, subscriber
 from streamfw_postgres import PostgresBroker
 from tests.helpers import eventually, eventually_blocking, pumps_of
 from tests.services.postgres import Postgres
+
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[4]
 SOON = 30.0

@@ -23,6 +23,8 @@ from tests.helpers import eventually, eventually_blocking, pumps_of
 from tests.unit import blocking_handlers as handlers
 from tests.unit.blocking_handlers import Done, Order
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[4]
 SOON = 30.0  # seconds: an interpreter has to start, on a busy machine
 

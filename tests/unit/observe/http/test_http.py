@@ -25,7 +25,7 @@ from streamfw.observe.http.server import address_of
 from tests.helpers import eventually_blocking
 from tests.unit.cli_rig import Running, Start, starting
 
-pytestmark = pytest.mark.timeout(120)
+pytestmark = [pytest.mark.timeout(120), pytest.mark.slow]
 TOKEN = "let-me-in"
 
 
