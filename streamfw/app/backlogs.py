@@ -12,8 +12,8 @@ from typing import Final
 from streamfw.broker import Connection
 from streamfw.brokerkit.loop_call import LoopCall
 from streamfw.contracts.administration import Administration, QueueStatus, Retrying, RetryingMessage
+from streamfw.contracts.store_backed import StoreBackedSource
 from streamfw.engine.assembly.built import BuiltSubscriber
-from streamfw.features.shared.options import Shared
 from streamfw.util.cancellation import ended
 
 __all__ = ["Backlogs"]
@@ -108,7 +108,7 @@ def _measures_itself(one: BuiltSubscriber) -> bool:
 
 def _stores_retries(one: BuiltSubscriber) -> bool:
     """A broker that moves dead letters keeps the retries too. Other sources tell their pump of stored pauses."""
-    return one.capabilities.dead_letter or isinstance(one.subscription.source, Shared)
+    return one.capabilities.dead_letter or isinstance(one.subscription.source, StoreBackedSource)
 
 
 async def _has_lost_its_retries(one: BuiltSubscriber, connection: Connection) -> bool:

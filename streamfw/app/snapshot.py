@@ -15,7 +15,6 @@ from streamfw.engine.assembly.built import Built, BuiltSubscriber
 from streamfw.engine.runtime.diagnosis import diagnose
 from streamfw.engine.runtime.plan import Counters
 from streamfw.engine.runtime.pump import Pump
-from streamfw.memory import MemoryBroker
 from streamfw.observe.diagnosis import Diagnosis
 from streamfw.observe.snapshot import AppSnapshot, BrokerSnapshot, ComponentSnapshot, RunningHandler, SubscriberSnapshot
 
@@ -84,7 +83,7 @@ def _subscriber(one: BuiltSubscriber, built: Built, run: AppRun | None) -> Subsc
         broker=one.broker,
         subscription=one.subscription,
         capabilities=one.capabilities,
-        in_memory=isinstance(broker, MemoryBroker),
+        in_memory=broker.process_local,
         scheme=broker.url.partition(":")[0],
         durations=None if one.durations is None else one.durations.read(),
         paused=one.paused,
@@ -143,8 +142,8 @@ def _broker(name: str, built: Built, run: AppRun | None) -> BrokerSnapshot:
         name=name,
         url=built.brokers[name].describe(),
         health=Health(False, locked_out) if locked_out else path.reachability.health(),
-        published=path.published,
-        refused=path.refused,
+        published=path.transmitter.published,
+        refused=path.transmitter.refused,
         requests=None if inbox is None else inbox.waiting,
         late_replies=None if inbox is None else inbox.late,
     )

@@ -19,7 +19,6 @@ from streamfw.config.reading import read
 from streamfw.contracts.administration import Administration
 from streamfw.engine.assembly.built import Built
 from streamfw.errors import Unsupported
-from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.depths import Place, missing_data, require_data
 from streamfw.outbox.outbox import queue_of
 
@@ -196,7 +195,7 @@ class BrokerKind(Generic[B, C]):
 
 def not_memory(broker: Broker, doing: str) -> Broker:
     """Return `broker`, unless its messages would be lost with this process. `doing`: the command, for the error."""
-    if isinstance(broker, MemoryBroker):
+    if broker.process_local:
         raise CommandError(
             f"{doing} {broker.describe()}: its messages live in one process, and this command's ends at once; name a "
             "broker that processes share with --broker URL"

@@ -12,7 +12,6 @@ from streamfw.app import App
 from streamfw.broker import Broker
 from streamfw.config.reading import read
 from streamfw.errors import ConfigError
-from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.http.hosts import is_loopback
 from streamfw.observe.http.server import address_of, listening_at
 from streamfw.observe.logs import configure_logging
@@ -61,7 +60,7 @@ def dashboard(
     settings = target.settings if isinstance(target, App) else read()[0]
     processes = process or ([settings.http] if settings.http else [])
     brokers = list(target.build().brokers.values()) if isinstance(target, App) else [target]
-    if not processes and all(isinstance(one, MemoryBroker) for one in brokers):
+    if not processes and all(one.process_local for one in brokers):
         not_memory(brokers[0], "nothing waits on")
     try:
         host, port = address_of(listen)

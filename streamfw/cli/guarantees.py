@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Hashable, Iterable, Iterator
+from typing import TypeVar
 
 from streamfw.broker import Broker
 from streamfw.brokerkit.own_tables.guarantees import table_guarantees
@@ -10,18 +11,44 @@ from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.contracts.limits import RateStore, limits_of
 from streamfw.engine.assembly.built import BuiltSubscriber
 from streamfw.inbox import Inbox
-from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.guarantees import guarantees
+from streamfw.observe.promises import title_of
 from streamfw.orm.base import Orm
 from streamfw.outbox import Tracked
 
-__all__ = ["guarantees_of", "in_store"]
+__all__ = ["by_handlers", "guarantees_of", "in_store", "notable_guarantees"]
+
+Row = TypeVar("Row", bound=Hashable)
 
 
 def guarantees_of(one: BuiltSubscriber, broker: Broker, store: str | None) -> dict[str, str]:
     """Return the guarantees by their subjects. `store`: that of the app."""
-    of_broker = guarantees(one.capabilities, isinstance(broker, MemoryBroker), one.subscription, broker.url)
-    return dict([*of_broker, *_own_guarantees(one, broker, store)])
+    of_broker = guarantees(one.capabilities, broker.process_local, one.subscription, broker.url)
+    return {title_of(subject): words for subject, words in (*of_broker, *_own_guarantees(one, broker, store))}
+
+
+def notable_guarantees(one: BuiltSubscriber, broker: Broker, store: str | None) -> dict[str, str]:
+    """Return the guarantees that a reader should not miss: how messages are delivered, the broker's exceptions from the
+    usual promises, and what the subscriber has asked for."""
+    subjects = {"delivery", *dict(_own_guarantees(one, broker, store))}
+    if one.declaration.transactional:
+        subjects.add("transactions")
+    if one.declaration.ordered_by:
+        subjects.add("order")
+    every = guarantees_of(one, broker, store)
+    return {what: words for what, words in every.items() if what in subjects or words.startswith("exception:")}
+
+
+def by_handlers(rows: Iterable[tuple[str, Iterable[Row]]]) -> dict[tuple[str, ...], list[Row]]:
+    """Take the rows of each handler, and return each row once, under all the handlers that have it."""
+    having: dict[Row, dict[str, None]] = {}
+    for handler, own_rows in rows:
+        for row in own_rows:
+            having.setdefault(row, {})[handler] = None
+    grouped: dict[tuple[str, ...], list[Row]] = {}
+    for row, handlers in sorted(having.items(), key=lambda item: -len(item[1])):
+        grouped.setdefault(tuple(handlers), []).append(row)
+    return grouped
 
 
 def in_store(store: str) -> str:

@@ -23,7 +23,6 @@ from streamfw.cli.supervisor.supervise import reload as reload_processes
 from streamfw.cli.supervisor.supervise import supervise as supervise_processes
 from streamfw.config.reading import CONFIG, read
 from streamfw.config.settings import Settings
-from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.logs import configure_logging
 
 from .app_loading import app_or_tasks, load_app
@@ -139,7 +138,7 @@ def _as_worker(app: App, line: Lifeline, paused: Sequence[str]) -> None:
                 one.paused = True
     for name, broker in built.brokers.items():
         used = name in built.origins or any(one.broker == name for one in built.subscribers)
-        if used and isinstance(broker, MemoryBroker):
+        if used and broker.process_local:
             logger.warning(
                 "%s: each worker process has messages of its own there, which end with it", broker.describe()
             )

@@ -16,7 +16,6 @@ from streamfw.config.brokers import missing_package
 from streamfw.config.reading import read
 from streamfw.contracts.administration import Administration, Retrying, RetryingMessage
 from streamfw.errors import Unsupported
-from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.depths import Depth, keeps_topics, mark_repeated, read_depths
 from streamfw.observe.diagnosis import Diagnosis, State, of_group
 from streamfw.observe.findings import Finding, finding_of, sentence, without_group
@@ -130,7 +129,7 @@ def _places(url: str | None, app: str | None) -> list[Place]:
     """Leave out the brokers in memory, if there is another one."""
     places = places_of(url, app)
     mark_repeated(places)
-    return [place for place in places if not isinstance(place.broker, MemoryBroker)] or places
+    return [place for place in places if not place.broker.process_local] or places
 
 
 def _subscribers_at(address: str) -> list[SubscriberActivity]:

@@ -42,7 +42,7 @@ from typing import Any, ClassVar, Final, Literal, TypeAlias
 
 import msgspec
 
-from streamfw.deprecated.contracts import ReleasedFlags, by_released_flags, released_hooks, released_methods
+from streamfw.contracts.deprecated import ReleasedFlags, by_released_flags, released_hooks, released_methods
 from streamfw.deprecated.members import place_of, released_broker
 from streamfw.errors import BrokerError, BrokerRefused, PublishError, SettleError, UnknownRefusal, Unsupported, redact
 from streamfw.message import Outgoing
@@ -389,6 +389,9 @@ class Broker(ABC):
     """The class of its connections, if they implement a `Contract` that an app checks at build."""
     reply_patterns: ClassVar[tuple[str, ...]] = (f"{REPLY_PREFIX}*",)
     """The addresses that handlers may reply to, as `fnmatch` patterns. ``replies_to=`` overrides them."""
+    process_local: ClassVar[bool] = False
+    """Whether its data lives only in this process, so that other processes cannot see it and it ends with the process.
+    An app then prefers another broker for the limits that processes share, and commands refuse to work on it."""
 
     def __init__(self, url: str) -> None:
         self.url = url

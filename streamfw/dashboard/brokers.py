@@ -14,7 +14,6 @@ from streamfw.broker import Connection, Subscription
 from streamfw.contracts.administration import Administration, Detail, Details, Retrying, RetryingMessage
 from streamfw.contracts.store.schedules import ScheduleStore
 from streamfw.errors import BrokerError, BrokerUnavailable, Unsupported
-from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.depths import Depth, Place, read_depths, require_data
 
 from .history import History
@@ -128,7 +127,7 @@ class BrokerWatcher(Watcher):
     @asynccontextmanager
     async def _connected(self) -> AsyncIterator[Connection]:
         app = self._service.app
-        if isinstance(self.place.broker, MemoryBroker) and app is not None and not app.snapshot().started:
+        if self.place.broker.process_local and app is not None and not app.snapshot().started:
             raise Unsupported("its messages live in the process of the app: mount the dashboard there to see them")
         require_data(self.place.broker)
         async with AsyncExitStack() as stack:

@@ -15,7 +15,6 @@ from streamfw.features.scheduling.schedule import Schedule
 from streamfw.jobs import Jobs, JobStore
 from streamfw.jobs.lookup import store_of
 from streamfw.jobs.recorder import job_name
-from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.depths import Place, mark_repeated
 from streamfw.outbox.outbox import queue_of
 from streamfw.vocabulary.declaration import declarations
@@ -89,7 +88,7 @@ def service_of(target: App | Broker) -> Service:
             left_out=[one.subscription for one in built.left_out if one.broker == at],
         )
         for at, broker in built.brokers.items()
-        if at in used or len(built.brokers) == 1 or not isinstance(broker, MemoryBroker)
+        if at in used or len(built.brokers) == 1 or not broker.process_local
     ]
     mark_repeated(places)
     schedules = {

@@ -32,14 +32,15 @@ from streamfw.broker import (
 )
 from streamfw.brokerkit.leases.groups import sibling_groups
 from streamfw.contracts.administration import Administration, Discarding, Portion, Removal, Retrying, RetryingMessage
+from streamfw.contracts.deprecated import released_flags
 from streamfw.contracts.limits import Rates, RateStore
 from streamfw.contracts.store.jobs import JobStore, Records
 from streamfw.contracts.store.marks import Marks, MarkStore
 from streamfw.contracts.store.schedules import ScheduleStore
+from streamfw.contracts.store.simulated import SimulatedDatabase
 from streamfw.contracts.store.tracked import TrackedMessages, TrackedStore
 from streamfw.contracts.store.transactions import Transactions
 from streamfw.contracts.unique import UniqueMessages
-from streamfw.deprecated.contracts import released_flags
 from streamfw.errors import (
     Blocked,
     BrokerClosed,
@@ -70,7 +71,7 @@ _stores: WeakValueDictionary[str, Store] = WeakValueDictionary()
 
 
 @released_flags
-class MemoryBroker(Broker):
+class MemoryBroker(Broker, SimulatedDatabase):
     """A broker in this process. ``memory://`` has its own messages. Brokers with the URL ``memory://name`` share them
     within the process.
 
@@ -83,6 +84,7 @@ class MemoryBroker(Broker):
     Groups and messages are kept while the store exists. Raises `ValueError` for an invalid URL or limit.
     """
 
+    process_local = True
     capabilities = Capabilities(
         settlement="immediate",
         retry=True,

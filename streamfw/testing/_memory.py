@@ -31,9 +31,10 @@ from streamfw.brokerkit.own_tables.decoding import RowBodies
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.publishing import fields_of
 from streamfw.brokerkit.own_tables.routes import RoutesTables, TableRoutes
+from streamfw.contracts.logs import Removed
+from streamfw.contracts.store.journals import JournalStore
 from streamfw.contracts.store.transactions import CallerTransactions
 from streamfw.errors import LeaseLost, PublishError, Rejected, SettleError, Unsupported
-from streamfw.features.shared.contracts import JournalStore, Removed
 from streamfw.features.shared.options import Shared
 from streamfw.features.shared.source import SharedSources
 from streamfw.memory.broker import MemoryBroker, MemoryConnection
@@ -101,6 +102,9 @@ class StandIn(CallerTransactions, RoutesTables, MemoryBroker):
 
     def describe(self) -> str:
         return f"memory:// (in the place of {self.name!r})"
+
+    def has_test_transaction(self) -> bool:
+        return self.transaction is not None
 
     def capabilities_of(self, subscription: Subscription) -> Capabilities:
         if isinstance(subscription.source, Shared):

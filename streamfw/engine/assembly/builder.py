@@ -22,7 +22,7 @@ from streamfw.codec import JsonCodec, encoding_mistake
 from streamfw.component import Component, UsingSubscriber
 from streamfw.config.settings import SubscriberSettings
 from streamfw.contracts.store.schedules import ScheduleStore
-from streamfw.contracts.unique import UniqueMessages
+from streamfw.contracts.store_backed import StoreBackedSource
 from streamfw.engine.publishing.path import PublishPath
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.engine.publishing.replies import answering, replying
@@ -33,8 +33,6 @@ from streamfw.features.limits.keepers import LimitUse, shared_limits
 from streamfw.features.limits.limiter import Limiter
 from streamfw.features.scheduling.schedule import Schedule
 from streamfw.features.scheduling.scheduler import Scheduled, Scheduler
-from streamfw.features.shared.options import Shared
-from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.tracing import BrokerFacts
 from streamfw.util.functions import location_of, name_of, place_of
 from streamfw.vocabulary.declaration import DEFAULT_DEAD_LETTER, Declaration, PublishTarget
@@ -97,21 +95,11 @@ class Builder:
         self._transactions = TransactionUse(self._brokers, self._components, self._connection)
         self._pools = Pools(self._brokers, self._store)
         self._check_app()
-        for name, broker in self._brokers.items():
-            self._publish_paths[name] = PublishPath(
-                name,
-                self._codec,
-                broker.capabilities,
-                publish_layers(self._publish_middleware, name),
-                self._connection if name in self._app.origins else self._unconfigured(declared),
-                self._inbox,
-                self._observation.around_publishes(BrokerFacts(broker=name, system=_system(broker))),
-                self._outbox.caller_transactions(name),
-                self._settings.strict_names,
-                self._outbox.of(name),
-                unique=broker.offers(UniqueMessages),
-            )
-        self._outbox.attach(self._app, declared, self._publish_paths)
+        connections = {
+            name: self._connection if name in self._app.origins else self._unconfigured(declared)
+            for name in self._brokers
+        }
+        destinations = self._outbox.destinations(self._app, declared)
         self._jobs = JobUse(
             self._components,
             self._settings.name,
@@ -120,9 +108,8 @@ class Builder:
             self._store,
             self._outbox,
             self._connection,
+            self._tables.broker_of,
         )
-        if self._jobs.keeper is not None:
-            self._jobs.keeper.sender.broker_of = self._tables.broker_of
         for mistake in self._outbox.mistakes():
             self.wrong("outbox", mistake)
         relays = self._outbox.relays()
@@ -135,16 +122,36 @@ class Builder:
         for d in declared:  # also those that run in other processes
             for mistake in route_subscriber(self._brokers.get(str(d.broker)), d.source):
                 self._wrong(d, mistake)
-        self._shared_limits = shared_limits(declared, self._app, self._brokers, self._warnings.append)
+        self._shared_limits = shared_limits(
+            declared,
+            self._brokers,
+            self._connection,
+            app_name=self._settings.name,
+            app_store=self._settings.store,
+            warn=self._warnings.append,
+        )
         enabled = self._chosen([d for d in declared if self._overrides(d).enabled])
         self._no_twins(enabled)
         configured = [_overridden(d, self._overrides(d)) for d in declared]
         for mistake in self._jobs.mistakes(configured):
             self.wrong("Jobs", mistake)
         self._warnings += self._jobs.warnings(configured)
+        timed = any(_overridden(d, self._overrides(d)).timeout is not None for d in enabled)
+        for name, broker in self._brokers.items():
+            self._publish_paths[name] = PublishPath(
+                destinations[name],
+                codec=self._codec,
+                middleware=publish_layers(self._publish_middleware, name),
+                around=self._observation.around_publishes(BrokerFacts(broker=name, system=_system(broker))),
+                connection=connections[name],
+                inbox=self._inbox,
+                caller_transaction=self._outbox.caller_transactions(name),
+                timed=timed,
+                jobs=None if self._jobs.keeper is None else self._jobs.keeper.sender,
+                foreign_jobs=self._jobs.foreign_jobs.get(name),
+            )
         subscribers = [built for declaration in enabled if (built := self._subscriber(declaration)) is not None]
         for name, broker in self._brokers.items():
-            self._publish_paths[name].timed = any(one.declaration.timeout is not None for one in subscribers)
             for mistake in broker.mistakes_of_all(subscriptions_at(name, subscribers)):
                 self.wrong(f"broker {name!r}", mistake)
         components = self._check_components(enabled, subscribers)
@@ -189,7 +196,7 @@ class Builder:
         if mistakes := [ConfigError("store", mistake) for mistake in store_mistakes(name, self._brokers)]:
             self._errors += mistakes
             return None
-        durable = [each for each, one in self._brokers.items() if not isinstance(one, MemoryBroker)]
+        durable = [each for each, one in self._brokers.items() if not one.process_local]
         if durable and name not in durable:
             lost = "so its marks, delayed messages and outbox are lost when the process ends"
             self._warnings.append(f"the store {name!r} is in memory, {lost}: give it the URL of a database")
@@ -206,7 +213,7 @@ class Builder:
 
     def _follow_routes(self, subscribers: Sequence[BuiltSubscriber]) -> None:
         for name, broker in self._brokers.items():
-            self._publish_paths[name].routes = routes = routes_of(broker) or None
+            routes = routes_of(broker) or None
             for one in subscribers:
                 if routes is not None and one.broker == name:
                     routes.note(one.subscription)
@@ -322,7 +329,7 @@ class Builder:
                 "retries change, so a row can expire before it is due, unless it has delay= in a column for headers="
             )
         built = self._assemble(d, subscription, capabilities, compiled, limiter)
-        journal = isinstance(subscription.source, Shared) and subscription.source.store == self._store.name
+        journal = isinstance(subscription.source, StoreBackedSource) and subscription.source.store == self._store.name
         supplied = {
             "transaction": d.marked,
             "schedule": d.schedule is not None and d.publishes_on not in (None, d.broker),
@@ -389,9 +396,9 @@ class Builder:
 
     def _subscription(self, d: Declaration, limiter: Limiter | None) -> Subscription:
         dead_letter = f"{d.name}.dead" if d.dead_letter == DEFAULT_DEAD_LETTER else d.dead_letter
-        source = d.source.within(self._brokers, self._connection) if isinstance(d.source, Shared) else d.source
-        if isinstance(source, Shared):
-            self._store.give_journal(source, d.broker)
+        source = d.source
+        if isinstance(source, StoreBackedSource):
+            source = source.for_app(self._brokers, self._connection, d.broker, self._store.name)
         return Subscription(
             d.name,
             d.group if d.group is not None else self._settings.name,

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping
 
 from streamfw.broker import Broker
 from streamfw.component import Component, RunningApp
+from streamfw.contracts.store.simulated import SimulatedDatabase
 from streamfw.contracts.store.sql import SqlStore
-from streamfw.memory.broker import MemoryBroker
 from streamfw.util.functions import place_of
 from streamfw.vocabulary.declaration import Declaration
 
@@ -41,7 +41,7 @@ class Pools(Component):
             stores = [name for name in (store_of(d), data, d.broker) if name and name in stores][:1] or stores
             if marker.blocking != blocking:
                 yield f"parameter {parameter!r}: an `async def` handler takes a Pool, and a `def` handler a SyncPool"
-            elif named and all(isinstance(one, MemoryBroker) for one in named.values()):
+            elif named and all(isinstance(one, SimulatedDatabase) for one in named.values()):
                 compiled.states[parameter] = kind
             elif len(stores) != 1:
                 yield (

@@ -11,21 +11,21 @@ from streamfw.broker import Broker, Capabilities
 from streamfw.brokerkit.option_errors import near, no_broker
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.contracts.limits import RateStore
+from streamfw.contracts.store.journals import JournalStore
 from streamfw.contracts.store.marks import MarkStore
 from streamfw.contracts.store.schedules import ScheduleStore
+from streamfw.contracts.store.simulated import SimulatedDatabase
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.store.transactions import Transactions
 from streamfw.contracts.unique import UniqueMessages
 from streamfw.features.scheduling.schedule import Schedule
-from streamfw.features.shared.contracts import JournalStore
 from streamfw.features.shared.options import Shared
 from streamfw.inbox import Inbox
 from streamfw.jobs import Jobs
-from streamfw.memory.broker import MemoryBroker
 from streamfw.outbox.tracked import Tracked
 from streamfw.vocabulary.declaration import Declaration
 
-from .transactions import has_test_transaction, store_of
+from .transactions import store_of
 
 __all__ = ["StoreUse", "store_mistakes"]
 
@@ -94,7 +94,8 @@ class StoreUse:
         if self.name is None:
             return False
         broker = self._brokers[d.broker]
-        if not capabilities.transactions or (isinstance(broker, MemoryBroker) and not has_test_transaction(broker)):
+        lacks_connection = isinstance(broker, SimulatedDatabase) and not broker.has_test_transaction()
+        if not capabilities.transactions or lacks_connection:
             return True
         return d.broker != self.name and self.has_data_of(d.broker) and not isinstance(d.source, QueueTable)
 
@@ -106,11 +107,6 @@ class StoreUse:
             return d
         if not self.added:
             self.added.append(Inbox(self.name))
-            if isinstance(self._brokers[self.name], MemoryBroker):  # a test's clock would stop for each removal
+            if isinstance(self._brokers[self.name], SimulatedDatabase):  # a test's clock would stop for each removal
                 self.added[0].prunes_every = 3600.0
         return msgspec.structs.replace(d, inbox=self.added[0])
-
-    def give_journal(self, source: Shared, broker: str) -> None:
-        """Name the store in a `Shared` that has none, if its log's broker keeps no journals."""
-        if source.store is None and not self._brokers[broker].offers(JournalStore):
-            source.store = self.name

@@ -16,7 +16,6 @@ import msgspec
 from streamfw.broker import Broker
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.routes import FindsTables
-from streamfw.memory.broker import MemoryBroker
 from streamfw.vocabulary.declaration import DEFAULT_DEAD_LETTER, Declaration, PublishTarget
 
 from .table_routes import routes_of
@@ -104,6 +103,6 @@ def _is_apart(store: str, brokers: Mapping[str, Broker]) -> bool:
     """Return whether the store can have tables, and is not the default broker's database."""
     if store == "default" or "default" not in brokers or routes_of(brokers[store]) is None:
         return False
-    if isinstance(brokers[store], MemoryBroker):  # the stand-ins of a test have one address
+    if brokers[store].process_local:  # the stand-ins of a test have one address
         return True
     return brokers[store].address() != brokers["default"].address()

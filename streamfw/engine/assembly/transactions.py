@@ -13,13 +13,13 @@ import msgspec
 from streamfw.broker import Broker, Connection, Delivery, Source
 from streamfw.brokerkit.option_errors import near
 from streamfw.component import Component, UsingSubscriber
+from streamfw.contracts.store.simulated import SimulatedDatabase, has_test_transaction
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.store.transactions import Transactions, UnitOfWork
 from streamfw.engine.runtime.plan import Sharing
 from streamfw.engine.runtime.repeats import undoing_failed_calls
 from streamfw.engine.runtime.transaction import in_transaction
 from streamfw.inbox import Inbox
-from streamfw.memory.broker import MemoryBroker
 from streamfw.orm.base import SESSION, Orm, beside_memory
 from streamfw.orm.drivers import warn_of_callers
 from streamfw.outcome import ACK, SETTLED
@@ -30,7 +30,7 @@ from streamfw.vocabulary.middleware import Call
 from .signature import Compiled
 from .unit_types import session_base, sessions_of
 
-__all__ = ["TransactionUse", "has_test_transaction", "store_of", "with_middleware"]
+__all__ = ["TransactionUse", "store_of", "with_middleware"]
 
 _IN_TESTS = "TestApp(app, transaction=a function that gives an async context manager), or use Postgres (live=True)"
 
@@ -81,7 +81,7 @@ class TransactionUse:
 
     def resolved(self, d: Declaration) -> Declaration:
         """Return `d` with a transaction of the store, if an ORM has the real one and the messages are in memory."""
-        if d.transactional is True and isinstance(self._brokers.get(d.broker), MemoryBroker) and self.orm_of(d):
+        if d.transactional is True and isinstance(self._brokers.get(d.broker), SimulatedDatabase) and self.orm_of(d):
             return msgspec.structs.replace(d, transactional=d.broker)
         return d
 
@@ -100,7 +100,7 @@ class TransactionUse:
             yield f"transactional={name!r}: there is no such broker{near(name, self._brokers)}"
         elif d.transactional is not True and not store.offers(Transactions):
             yield f"transactional={name!r}: that broker has no transactions for others; a database has"
-        elif (d.commit or orm or sessions) and not (store.offers(SqlStore) or isinstance(store, MemoryBroker)):
+        elif (d.commit or orm or sessions) and not (store.offers(SqlStore) or isinstance(store, SimulatedDatabase)):
             what = "commit=" if d.commit else "an ORM"
             yield f"{what} needs a transaction in Postgres, MySQL or SQLite: set `store`, or transactional='db'"
         elif place_of(d.handler, d.run_in) == "thread" and not (orm or sessions):
@@ -122,10 +122,11 @@ class TransactionUse:
         store, orm = self._brokers.get(store_of(d) or ""), self.orm_of(d)
         if store is None:
             return
-        if isinstance(store, MemoryBroker) and d.transactional is not True and not has_test_transaction(store):  # noqa: SIM102
-            if compiled.uses_unit and not all(map(session_base, compiled.units.values())):
-                how = f"transactional={d.transactional!r}"
-                yield f"{how}: memory has no connection for its handler; say what it gets, {_IN_TESTS}"
+        lacks_connection = isinstance(store, SimulatedDatabase) and not store.has_test_transaction()
+        takes_connection = compiled.uses_unit and not all(map(session_base, compiled.units.values()))
+        if lacks_connection and takes_connection and d.transactional is not True:
+            how = f"transactional={d.transactional!r}"
+            yield f"{how}: memory has no connection for its handler; say what it gets, {_IN_TESTS}"
         in_log = store.capabilities.settlement == "positional" and not store.offers(Transactions)
         for name, kind in compiled.units.items():
             if kind is None or kind in (object, Any) or getattr(kind, "_is_protocol", False):
@@ -152,13 +153,13 @@ class TransactionUse:
         """Return `call` in its transaction, if it has one, and the way to share one."""
         if (name := store_of(d)) is None:
             return call, None
-        orm, in_memory = self.orm_of(d), isinstance(self._brokers[name], MemoryBroker)
+        orm, is_simulated = self.orm_of(d), isinstance(self._brokers[name], SimulatedDatabase)
 
         def begin(deliveries: Sequence[Delivery]) -> AbstractAsyncContextManager[UnitOfWork]:
             if d.transactional is True:
                 return source().transaction(deliveries)
             unit = Transactions.of(self._connection(name)).transaction()
-            return beside_memory(orm, unit) if in_memory and orm else unit
+            return beside_memory(orm, unit) if is_simulated and orm else unit
 
         inboxes = (one for one in using.middleware if isinstance(one, Inbox) and one.mode_of(using) == "transactional")
         marks = next((inbox.early_marks(using) for inbox in inboxes), None)
@@ -169,8 +170,3 @@ class TransactionUse:
         waits = d.batch or d.commit or d.ordered_by or d.limit or d.timeout or marks or orm
         chains = d.transactional is True and not waits and self._brokers[name].offers(SqlStore)
         return inside(call, batch=d.batch is not None, chains=chains), sharing
-
-
-def has_test_transaction(store: Broker) -> bool:
-    """Return whether a `TestApp` provides the transactions of this broker."""
-    return isinstance(store, MemoryBroker) and getattr(store, "transaction", None) is not None

@@ -8,8 +8,6 @@ from functools import partial
 from streamfw.broker import Broker, Capabilities, Connection
 from streamfw.brokerkit.store.naming import SET_STORE
 from streamfw.contracts.limits import Limit, PermitStore, RateStore, limits_of
-from streamfw.engine.assembly.built import AppDeclaration
-from streamfw.memory.broker import MemoryBroker
 from streamfw.vocabulary.declaration import Declaration
 
 from .limiter import Limiter
@@ -20,25 +18,32 @@ __all__ = ["LimitUse", "shared_limits"]
 
 
 def shared_limits(
-    declared: Sequence[Declaration], app: AppDeclaration, brokers: Mapping[str, Broker], warn: Callable[[str], None]
+    declared: Sequence[Declaration],
+    brokers: Mapping[str, Broker],
+    connection: Callable[[str], Connection],
+    *,
+    app_name: str,
+    app_store: str | None,
+    warn: Callable[[str], None],
 ) -> dict[tuple[int, int], SharedLimit]:
     """Return the limits that subscribers share, by the `id` of the handler and of the limit. `declared` includes
-    the subscribers of other processes, so that all find the same name and store."""
+    the subscribers of other processes, so that all find the same name and store. `connection` returns the connection
+    of a broker while the app runs."""
     shared: dict[tuple[int, int], SharedLimit] = {}
     for limit, sharing in _counting_together(declared, warn):
         if len(sharing) == 1:
             continue
         own = [str(d.broker) for d in sharing]
-        durable = [name for name in own if not isinstance(brokers.get(name), MemoryBroker)]
-        names = () if limit.each_process else (limit.store, app.settings.store, *(durable or own))
+        durable = [name for name in own if name not in brokers or not brokers[name].process_local]
+        names = () if limit.each_process else (limit.store, app_store, *(durable or own))
         able = [name for name in filter(None, names) if name in brokers and brokers[name].offers(RateStore)]
-        store = min(able, key=lambda name: isinstance(brokers[name], MemoryBroker), default=None)
+        store = min(able, key=lambda name: brokers[name].process_local, default=None)
         if store is None and not limit.each_process:
             who = " and ".join(d.where for d in sharing)
             warn(f"{who} share limit={limit!r} only within each process, because no database keeps it{SET_STORE}")
-        connection = None if store is None else partial(app.connection, store)
+        to_store = None if store is None else partial(connection, store)
         place = list(_given(sharing[0])).index(id(limit))
-        one = SharedLimit(f"{app.settings.name} {sharing[0].where} {place}", connection, MemoryRates())
+        one = SharedLimit(f"{app_name} {sharing[0].where} {place}", to_store, MemoryRates())
         shared.update({(id(d.handler), id(limit)): one for d in sharing})
     return shared
 
@@ -81,7 +86,7 @@ class LimitUse:
         self._where, self._limits, self._brokers = d.where, limits_of(d.limit), brokers
         broker, kinds = brokers[d.broker], capabilities.limits
         own = broker.offers(RateStore)
-        if store is not None and isinstance(broker, MemoryBroker) and not isinstance(brokers[store], MemoryBroker):
+        if store is not None and broker.process_local and not brokers[store].process_local:
             own, kinds = False, frozenset()  # other processes have other memory
         self._lacking = {limit.kind for limit in self._limits if limit.kind is not None and limit.kind not in kinds}
         self._named = [limit for limit in self._limits if limit.store is not None]
@@ -97,7 +102,7 @@ class LimitUse:
         shared = {id(limit): shared[id(limit)] for limit in self._limits if id(limit) in shared}
         own = any(one.is_shared_rate or one.kind in self._lacking for one in self._limits if id(one) not in shared)
         keeper = self._keeper or self._broker
-        if self._reserves and isinstance(self._brokers.get(keeper), MemoryBroker):
+        if self._reserves and keeper in self._brokers and self._brokers[keeper].process_local:
             keeper = self._broker  # other processes have other memory
         store = partial(connection, keeper) if own else None
         broker = partial(connection, self._broker) if self._reserves else None

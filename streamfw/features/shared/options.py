@@ -5,14 +5,14 @@ from __future__ import annotations
 import copy
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager
-from typing import Protocol
+from typing import Protocol, Self
 
 import msgspec
 
 from streamfw.broker import Broker, Capabilities, Connection, Subscription
 from streamfw.brokerkit.option_errors import near
-
-from .contracts import JournalStore
+from streamfw.contracts.store.journals import JournalStore
+from streamfw.contracts.store_backed import StoreBackedSource
 
 __all__ = ["Shared"]
 
@@ -25,7 +25,7 @@ class Named(Protocol):
         """The name that messages are published to."""
 
 
-class Shared:
+class Shared(StoreBackedSource):
     """A log whose messages are claimed one by one, by the workers of all processes of a group:
     ``@subscriber(Shared(Log("events")))`` or ``@subscriber(Shared(Topic("jobs"), store="db"))``.
 
@@ -36,6 +36,8 @@ class Shared:
 
     The values are checked when the app is built.
     """
+
+    state_name = "journal"
 
     def __init__(self, log: Named, *, store: str | None = None, lease: float = 30.0) -> None:
         self.log, self.store, self.lease = log, store, lease
@@ -51,10 +53,19 @@ class Shared:
         store = "" if self.store is None else f", store={self.store!r}"
         return f"Shared({self.log!r}{store}{'' if self.lease == 30 else f', lease={self.lease!r}'})"
 
-    def within(self, brokers: Mapping[str, Broker], connection: Callable[[str], Connection]) -> Shared:
+    def within(self, brokers: Mapping[str, Broker], connection: Callable[[str], Connection]) -> Self:
         """Return a copy that finds its store among the brokers of an app."""
         bound = copy.copy(self)
         bound._brokers, bound._connection = brokers, connection
+        return bound
+
+    def for_app(
+        self, brokers: Mapping[str, Broker], connection: Callable[[str], Connection], broker: str, store: str | None
+    ) -> Self:
+        """Return a copy for one app. It uses the app's store if it names none and the log's broker has no journals."""
+        bound = self.within(brokers, connection)
+        if bound.store is None and not brokers[broker].offers(JournalStore):
+            bound.store = store
         return bound
 
     @property

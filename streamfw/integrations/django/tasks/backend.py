@@ -18,7 +18,6 @@ from streamfw.app import App
 from streamfw.app.sandbox import current_sandbox
 from streamfw.brokerkit.private.django import CALLERS
 from streamfw.errors import DecodeError
-from streamfw.memory.broker import MemoryBroker
 from streamfw.message import new_message_id
 from streamfw.orm.drivers import transaction_optional
 from streamfw.vocabulary.publish_options import PublishOptions
@@ -154,7 +153,7 @@ def _is_memory(app: App) -> bool:
     sandbox = current_sandbox()
     if sandbox is None:
         return False
-    return isinstance((sandbox.copy_for(app, publishes_only=False) or app).broker(), MemoryBroker)
+    return (sandbox.copy_for(app, publishes_only=False) or app).broker().process_local
 
 
 def _transaction(connection: BaseDatabaseWrapper, app: App) -> AbstractContextManager[None]:

@@ -1,0 +1,24 @@
+"""The contract of a broker that plays the part of a database without having one."""
+
+from __future__ import annotations
+
+from streamfw.contracts.optional import Contract
+
+__all__ = ["SimulatedDatabase", "has_test_transaction"]
+
+
+class SimulatedDatabase(Contract):
+    """A broker that is accepted wherever a database is needed, so that an app for a database also runs in a test.
+
+    It has no pool, and its transactions have no SQL connection. A handler gets such objects from the test, or from an
+    ORM that has a database of its own.
+    """
+
+    def has_test_transaction(self) -> bool:
+        """Return whether a test supplies the object that handlers get as their transaction."""
+        return False
+
+
+def has_test_transaction(broker: object) -> bool:
+    """Return whether `broker` simulates a database, and a test supplies its transactions."""
+    return isinstance(broker, SimulatedDatabase) and broker.has_test_transaction()

@@ -1,0 +1,36 @@
+"""The contract of a source object that needs a store beside its own broker."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Mapping
+from typing import ClassVar, Self
+
+from .broker import Broker, Connection
+from .optional import Contract
+
+__all__ = ["StoreBackedSource"]
+
+
+class StoreBackedSource(Contract):
+    """A source object whose group keeps its state in a store, including the messages that wait for a retry.
+
+    The store may be another broker than the one that has the messages. So the build of an app introduces the source
+    object to the app's brokers, and puts the result into `Subscription.source`.
+    """
+
+    state_name: ClassVar[str]
+    """The word for that state, by which ``streamfw check`` lists what the app's store supplies."""
+    store: str | None
+    """The name of the broker that keeps the state. None stands for the broker that has the messages."""
+
+    @abstractmethod
+    def for_app(
+        self, brokers: Mapping[str, Broker], connection: Callable[[str], Connection], broker: str, store: str | None
+    ) -> Self:
+        """Return a copy for one app. The original stays unchanged, because several apps may share it.
+
+        - `brokers`: the app's brokers by name. `connection` returns the connection of one while the app runs.
+        - `broker`: the name of the broker that has the messages.
+        - `store`: the name of the app's store, or None if the app has none.
+        """
