@@ -28,17 +28,18 @@ from streamfw.cli.calls import REFUSED, providers
 from streamfw.cli.commands import make_program
 from streamfw.config.settings import Settings, SubscriberSettings
 from streamfw.contracts.limits import RateStore
+from streamfw.contracts.logs import Logs
+from streamfw.contracts.store.journals import JournalStore
 from streamfw.contracts.store.marks import MarkStore
 from streamfw.contracts.store.relays import RelayStore
 from streamfw.contracts.store.schedules import ScheduleStore
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.store.tracked import TrackedStore
 from streamfw.contracts.store.transactions import Transactions
-from streamfw.features.shared.contracts import JournalStore, Logs
 from streamfw.features.sqs.contracts import SqsStore
 from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.differences import DIFFERENCES, USUAL
-from streamfw.observe.promises import EXCEPTIONS, PROMISES, Exemption, Facts, exceptions
+from streamfw.observe.promises import EXCEPTIONS, PROMISES, Exemption, Facts, exceptions, title_of
 from streamfw_kafka import KafkaBroker, Topic
 from streamfw_kafka.settings import Settings as KafkaSettings
 from streamfw_mysql import MySqlBroker
@@ -250,53 +251,30 @@ shows the promises and exceptions of your own subscribers.
 {exceptions}
 ## Messages that kill their process
 
-An orderly stop and a single crash isolate nothing. A message that was in work during two crashes is a *suspect*, and
-runs apart from all other messages of the app: first in shrinking groups, and finally alone. Only a message that has
-crashed alone and has no attempt left becomes a dead letter, of the type `ProcessDied`. So it may get a few more
-deliveries than `attempts` says. Where such a message is delivered for ever, it turns no other message into a dead
-letter.
+A message that was being handled during two crashes is a *suspect*. It runs apart from all other messages of the app,
+first in shrinking groups and finally alone. It becomes a dead letter, of the type `ProcessDied`, only when it has
+crashed alone and has no attempt left. With `attempts=3` and up to 15 workers, that takes three crashes, or four on
+RabbitMQ and in own tables. More workers and batches take one more for each factor of eight.
 
-The other subscribers are in the [state](observing.md) `blocked` meanwhile, which names the suspect. Their health stays
-good, because a restart would be blamed on the suspect. A suspect waits up to 30 s for running handlers. The others
-continue when it has ended, sends a request, or has run for 30 s. If the process dies after that, the suspect stays
-alone for up to 5 minutes next time.
+A suspect waits up to 30 s for running handlers. The other subscribers are then `blocked`, but healthy, until it ends,
+sends a request, or has run for 30 s. If the process dies after that, they wait up to 5 minutes next time.
 
-If another handler never ends, a suspect cannot be alone. From its fourth delivery beyond `attempts` on, a crash counts
-against it all the same. From the seventh on, so does a crash after those 5 minutes. In own tables, both hold for
-the delivery after the last attempt.
+If a suspect can never be alone, crashes count against it from its fourth delivery beyond `attempts`. Crashes after
+those 5 minutes count from the seventh. In own tables, both count from the first.
 
-| broker | evidence of a crash | crashes until the dead letter, with `attempts=3` and up to 15 workers |
-| --- | --- | --- |
-| databases, Redis, `Shared` | the message's lease has ended | 3 |
-| own tables | the row's lease has ended; all its earlier attempts count as crashes, as no column tells them apart | 4 |
-| Kafka | after a first crash, a commit names each message before it begins | 3 |
-| RabbitMQ | a note names each returned message before it begins, so the first crash does not count | 4 |
-
-More workers and batches take one more crash for each factor of eight. On Kafka, a message far behind the committed
-offset takes more too, and fast handlers are slower after a crash. That ends with the old backlog, or after 2,000
-commits (200 per partition, if that is more). On RabbitMQ, a message can end earlier near
-[the delivery limit](rabbitmq.md#the-delivery-limit).
+On Kafka, a message far behind the committed offset takes more crashes. Each crash also slows fast handlers, for up to 2,000
+commits or 200 per partition. On RabbitMQ, [the delivery limit](rabbitmq.md#the-delivery-limit) can end a message earlier.
 
 ## Features
 
-Each cell says who provides a feature, for a plain name and the default options:
-
-- **broker**: the broker itself.
-- **store**: the app's [store](store.md), a database. Without one, the feature is refused.
-- **store, or broker**: the store if the app has a separate one, and otherwise the broker.
-- **no**: it is refused at build, or at the call that asks for it.
-
-A source object or an option can change a cell, and the page of the broker says how.
+These hold for a plain name and the default options. "With a store" means that the app needs a [store](store.md).
+That page also says which features a store takes over from the broker.
 
 {provided}
-These do not depend on the app's store. A row "store for .." says which brokers can be the store for a feature.
-
 {features}
 ## Other differences
 
-This table assumes plain names and the default options. See also the [size limits](limits.md), and
-[when a process is killed](running.md#when-a-process-is-killed).
-You can [check a move](running.md#checking-another-broker) beforehand.
+You can [check a move](running.md#checking-another-broker) beforehand. See also the [size limits](limits.md).
 
 {differences}"""
 _POSTGRES, _MYSQL, _SQLITE = "postgres://example/shop", "mysql://user@example/shop", "sqlite:///shop.db"
@@ -327,17 +305,11 @@ FORMS: dict[str, tuple[Broker, object]] = {
 }
 KINDS = {"memory": "memory", "sqlite": "SQLite", "postgres": "Postgres", "mysql": "MySQL", "kafka": "Kafka"}
 KINDS |= {"amqp": "RabbitMQ", "redis": "Redis", USUAL: "the others"}
+# What a broker can be the store for. It must offer all contracts of a row.
 CONTRACTS = {
-    "store for `transactional=NAME`": Transactions,
-    "store for ORM sessions and shared commits": SqlStore,
-    "store for an inbox": MarkStore,
-    "store for the outboxes of several apps": RelayStore,
-    "store for `Tracked`": TrackedStore,
-    "store for schedules": ScheduleStore,
-    "store for rates": RateStore,
-    "logs for the shared reader": Logs,
-    "store for the shared reader": JournalStore,
-    "store for the SQS server": SqsStore,
+    "can be a store for all features": (Transactions, SqlStore, MarkStore, RelayStore, TrackedStore, ScheduleStore, RateStore),
+    "has logs for the shared reader": (Logs,),
+    "can be the store of the shared reader and SQS": (JournalStore, SqsStore),
 }
 
 
@@ -384,13 +356,14 @@ def providers_on(url: str, store: str | None) -> dict[str, str]:
 
 
 def provided(broker: Broker) -> dict[str, str | bool]:
-    """The column of one broker in the table of providers."""
+    """The column of one broker in the table of features: whether each works, and whether it needs a store."""
     alone, stored = providers_on(broker.url, None), providers_on(broker.url, "db")
-    cells: dict[str, str | bool] = {
-        name: who if alone[name] in (who, REFUSED) else "store, or broker" for name, who in stored.items()
-    }
-    if cells["`priority=`"] == REFUSED and (option := broker.capabilities.priorities_option):
-        cells["`priority=`"] = f"broker, with `{option}`"
+    cells: dict[str, str | bool] = {name: who != REFUSED for name, who in alone.items()}
+    for name, who in stored.items():
+        if who != REFUSED and not cells[name]:
+            cells[name] = "with a store"
+    if not cells["`priority=`"] and (option := broker.capabilities.priorities_option):
+        cells["`priority=`"] = f"with `{option}`"
     return cells
 
 
@@ -402,7 +375,7 @@ def features(broker: Broker) -> dict[str, str | bool]:
         "retries wait": retries if can.retry else "in the process",
         "dead letters": "in one step" if can.dead_letter else "published, then acknowledged",
         "order over all processes": ", ".join(sorted(can.ordered_by)) or False,
-        **{name: broker.offers(contract) for name, contract in CONTRACTS.items()},
+        **{name: all(map(broker.offers, contracts)) for name, contracts in CONTRACTS.items()},
     }
 
 
@@ -455,9 +428,12 @@ def differences() -> Iterator[list[str]]:
 
 
 def brokers_page() -> str:
-    exempt = [[", ".join(one.promises), one.where or "; ".join(places_of(one)), one.reason] for one in EXCEPTIONS]
+    exempt = [
+        [", ".join(map(title_of, one.promises)), one.where or "; ".join(places_of(one)), one.reason]
+        for one in EXCEPTIONS
+    ]
     return BROKERS.format(
-        promises=markdown_table(["promise", "meaning"], [list(promise) for promise in PROMISES.items()]),
+        promises=markdown_table(["promise", "meaning"], [[title_of(name), says] for name, says in PROMISES.items()]),
         exceptions=markdown_table(["promises", "where", "instead"], [row for row in exempt if row[1]]),
         provided=by_broker(provided),
         features=by_broker(features),
@@ -470,20 +446,15 @@ def brokers_page() -> str:
 CLI = """\
 # Command line
 
-The command `streamfw` needs the extra `cli`. A package can [add commands](commands.md).
+The command `streamfw` needs the extra `cli`. `streamfw COMMAND --help` explains each option. The exit code is 0 for
+success, 1 for an error, 2 for a wrong command line, and 130 after a second signal.
 
-The exit code is 0 for success, 1 for an error, 2 for a wrong command line, and 130 after a second signal.
-`streamfw --version` shows the version, and `streamfw --install-completion` adds completion to your shell.
-An option that several subcommands share is explained under the first of them. Several commands take these:
+`--broker URL` replaces the configured broker, and `--app MODULE:APP` uses the brokers and queues of an app. Every command takes
+both, unless its line below shows one of them. {neither} take neither. With both, a command changes
+only the broker at that URL. `--json` prints JSON, `--yes` skips the question, and `--plan` only prints the SQL.
 
-{common}
-Every command takes both `--broker` and `--app`, except {exceptions}.
-With both `--app` and `--broker`, a command changes only the broker at that URL. With `--app` alone, `postgres migrate`
-migrates every Postgres broker of the app. Only `run`, `capture`, `publish`, `postgres migrate` and `sqs serve` create
-an embedded database.
-
-Control characters in names and bodies are escaped, also with `--json`. A command that the output proposes repeats your
-`--app` and `--broker`. If your URL has a password or a query, the word `URL` stands in its place.
+Only `run`, `capture`, `publish`, `postgres migrate` and `sqs serve` create an embedded database. Output escapes control
+characters, and shows `URL` in place of a URL with a password or a query. A package can [add commands](commands.md).
 """
 
 
@@ -502,62 +473,28 @@ def markdown(help_text: str | None) -> str:
     return re.sub(r"`[^`]*`|[<*]", lambda found: {"<": "&lt;", "*": "\\*"}.get(found[0], found[0]), text)
 
 
-def parameter(one: Any) -> tuple[str, str]:
-    """How an argument or option is typed, and its row in a table."""
-    name = one.metavar or one.name.upper()
+def usage(one: Any) -> str:
+    """How an argument or option is typed."""
+    name = re.sub(r"^\[(.*)\]$", r"\1", one.metavar or one.name.upper())
     if one.param_type_name == "option":
-        name = ", ".join(one.opts + one.secondary_opts) + ("" if one.is_flag else f" {name}")
-    says = markdown(one.help).replace("|", "or")
-    if one.default not in (None, False, "", (), []) and one.show_default is True and not one.required:
-        says += f" Default: `{one.default}`."
-    return re.sub(r"^\[(.*)\]$", r"\1", name), says.strip()
-
-
-def parameters_list(rows: list[tuple[str, str]]) -> str:
-    return "".join(f"- `{name.replace('|', '` or `')}`: {says}\n" for name, says in rows)
-
-
-# Commands whose own page says the rest of their help.
-GUIDES = {
-    "run": "[Running](running.md)",
-    "dashboard": "[Dashboard](dashboard.md)",
-    "asyncapi": "[AsyncAPI](asyncapi.md)",
-    "capture": "[Capture](capture.md)",
-}
+        name = one.opts[0] if one.is_flag else f"{one.opts[0]}={name}"
+    return name if one.required else f"[{name}]"
 
 
 def cli() -> str:
-    found = dict(commands(typer.main.get_command(make_program()), "streamfw"))
-    uses = Counter(parameter(one) for command in found.values() for one in command.params)
-    common = [row for row, count in uses.items() if count >= 10 or row[0] in ("MODULE:APP", "--yes", "--plan")]
-    where = {row for row in common if row[0].startswith(("--broker", "--app"))}
-    lacking = [path for path, command in found.items() if not where <= set(map(parameter, command.params))]
-    exceptions = ", ".join(f"`{path.partition(' ')[2]}`" for path in lacking)
-    parts = [CLI.format(common=parameters_list(common), exceptions=exceptions)]
-    explained: dict[str, list[tuple[str, str]]] = {}  # by the command that has the subcommands
-    for path, command in found.items():
-        usage, own = [path], []
-        known = explained.setdefault(path.split()[1], list(common))
-        for one in (one for one in command.params if not one.hidden):
-            name, _ = row = parameter(one)
-            if row in where and path not in lacking:
-                continue
-            if one.required:
-                usage.append(name)
-            elif row in known or one.param_type_name != "option":
-                usage.append(f"[{name}]")
-            if row not in known:
-                own.append(row)
-        known += own
-        if any(name.startswith("--") and name not in usage for name, _ in own):
-            usage.append("[OPTIONS]")
-        title, says = path.partition(" ")[2], markdown(command.help)
-        if title in GUIDES:
-            says = says.partition("\n\n")[0] + f" See {GUIDES[title]}."
-        parts += [f"## {title}\n", f"`{' '.join(usage)}`\n", f"{says}\n"]
-        if own:
-            parts.append(parameters_list(own))
-    return "\n".join(parts)
+    """Each command with its arguments, its options and the first paragraph of its help."""
+    sections, neither = [], []
+    for path, command in commands(typer.main.get_command(make_program()), "streamfw"):
+        title = path.partition(" ")[2]
+        shown = [one for one in command.params if not one.hidden]
+        where = [one for one in shown if one.opts[0] in ("--broker", "--app", "app")]
+        if not where:
+            neither.append(f"`{title}`")
+        elif sorted(one.opts[0] for one in where if not one.required) == ["--app", "--broker"]:
+            shown = [one for one in shown if one not in where]
+        says = markdown(command.help).partition("\n\n")[0]
+        sections.append(f"## {title}\n\n`{' '.join([path, *map(usage, shown)])}`\n\n{says}\n")
+    return "\n".join([CLI.format(neither=" and ".join(neither)), *sections])
 
 
 # -- reliability
@@ -574,26 +511,19 @@ published and handled messages are compared.
 
 ## Latest runs
 
-The figures above come from these runs. A run that failed counts only its rounds before the failure.
+A run that failed counts only its rounds before the failure.
 
 {runs}
 ## Method
 
-A *duplicate* is a second delivery with a known cause. Either the process was killed, suspended beyond its lease or
-session, or cut off from the server before its settlement was durable. Or a publish, retry or dead letter was repeated
-because the server's answer was lost. Any other duplicate, and any lost message, fails the suite. Suites with
-transactional handlers count committed effects. A dash means that a suite compares only the final state.
+A *duplicate* is a second delivery with a known cause: the process was killed, suspended or cut off before its settlement
+was durable, or the server's answer was lost. Any other duplicate, and any lost message, fails the suite. Transactional
+suites count committed effects. A dash means that only the final state is compared.
 
-A kill is a SIGKILL. In an *outage*, the server is killed or stopped. A *silent* server is frozen, or the network drops
-its packets. *Poison* is a message that kills its process. The servers sync to disk, except Kafka, which leaves that to
-the system by default. RabbitMQ's suite also fails if a channel ends without a fault, a key is out of order, health
-does not show an outage, or a subscriber handles nothing within five seconds after the server is back.
+A kill is a SIGKILL. In an *outage*, the server is killed or stopped. A *silent* server is frozen, or its packets are
+dropped. *Poison* is a message that kills its process. All servers but Kafka sync to disk.
 
-## Repeating the tests
-
-`make soak` runs all suites, and `make soak ARGS='--only NAME...'` some. This page is rendered from
-[results.json](results.json). For each suite, that file also has the scenario, commit, Python version and seed, and
-further figures such as the causes of duplicates and the times to recover.
+`make soak` repeats the suites. [results.json](results.json) has each one's scenario, commit, seed and further figures.
 """
 # The rows of the table: a guarantee, where it is tested, and the suites whose results are added up.
 GUARANTEES = {
@@ -695,11 +625,12 @@ def reliability(document: dict[str, Any]) -> str:
     listed = [name for places in GUARANTEES.values() for names in places.values() for name in names]
     if missing := sorted(suites.keys() - set(listed)):
         raise SystemExit(f"render_docs.py: add {', '.join(missing)} to GUARANTEES")
-    runs = [
-        [f"`{name}`", run["date"], ", ".join(run.get("servers", ["not recorded"])) or "none started", _outcome(run)]
-        for name, run in sorted(suites.items())
-    ]
-    latest = markdown_table(["suite", "date", "servers", "result"], runs)
+    alike: dict[tuple[str, str, str], list[str]] = {}
+    for name, run in sorted(suites.items()):
+        servers = ", ".join(run.get("servers", ["not recorded"])) or "none started"
+        alike.setdefault((run["date"], servers, _outcome(run)), []).append(f"`{name}`")
+    runs = [[", ".join(names), *cells] for cells, names in alike.items()]
+    latest = markdown_table(["suites", "date", "servers", "result"], runs)
     return RELIABILITY.format(table="\n".join(table), runs=latest)
 
 

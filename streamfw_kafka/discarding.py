@@ -10,8 +10,8 @@ from aiokafka.errors import UnknownMemberIdError
 
 from streamfw.broker import Subscription
 from streamfw.contracts.administration import PORTION, Portion, Removal
+from streamfw.contracts.logs import is_for
 from streamfw.errors import BrokerError, Unsupported
-from streamfw.features.shared.contracts import is_for
 from streamfw.features.shared.discarding import Publish
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.admin.group_status import SELECTIVE

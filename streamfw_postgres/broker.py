@@ -16,10 +16,11 @@ from streamfw.brokerkit.own_tables.routes import Reader, RoutesTables, TableRout
 from streamfw.brokerkit.secrets import Password
 from streamfw.codec.row_types import Wanted
 from streamfw.component import Component
+from streamfw.contracts.deprecated import released_flags
+from streamfw.contracts.store.outbox import OutboxSources
 from streamfw.contracts.store.transactions import CallerTransactions
-from streamfw.deprecated.contracts import released_flags
 from streamfw.features.shared.options import Shared
-from streamfw.outbox.store import OutboxSlots, OutboxSources
+from streamfw.outbox.store import OutboxSlots
 from streamfw.util.cancellation import to_its_end
 from streamfw_postgres.publish.emit_slots import EmitSlots
 from streamfw_postgres.publish.statements import PublishStatements

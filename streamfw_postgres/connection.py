@@ -23,11 +23,11 @@ from streamfw.brokerkit.own_tables.locked import LockedSource
 from streamfw.brokerkit.own_tables.routes import TableRoutes
 from streamfw.brokerkit.own_tables.source import RowSource
 from streamfw.contracts.store.few_connections import FewConnections, Purpose
+from streamfw.contracts.store.outbox import Emitting
 from streamfw.contracts.store.transactions import Transactions
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable, PublishError
 from streamfw.features.shared.options import Shared
 from streamfw.message import Outgoing
-from streamfw.outbox.store import Emitting
 from streamfw_postgres.advisory.locks import AdvisoryLocks
 from streamfw_postgres.advisory.source import AdvisorySource
 from streamfw_postgres.consume.combined import Exchanges

@@ -16,8 +16,8 @@ from streamfw.brokerkit.own_tables.routes import RoutesTables, TableRoutes
 from streamfw.brokerkit.sql.connection import name_mistakes
 from streamfw.brokerkit.sql.inserts import Inserts
 from streamfw.brokerkit.sql.queues import Queues
+from streamfw.contracts.store.outbox import OutboxSources
 from streamfw.contracts.store.transactions import CallerTransactions
-from streamfw.outbox.store import OutboxSources
 
 from .callers import CallerTransaction
 from .connection import POLL, SqliteConnection

@@ -45,6 +45,7 @@ _MODULES: Final = {
     "streamfw.printable": "streamfw.util.printable",
     "streamfw.pydantic_bodies": "streamfw.codec.pydantic_bodies",
     "streamfw.scheduling.marks": "streamfw.features.scheduling.decorators",
+    "streamfw.shared.contracts": "streamfw.contracts.logs streamfw.contracts.store.journals",
     "streamfw.tracked_messages": "streamfw.contracts.store.tracked",
     "streamfw_postgres.admin.history": "streamfw_postgres.history.reading",
     "streamfw_postgres.admin.inbox": "streamfw_postgres.inbox.status",

@@ -21,14 +21,13 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from abc import abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import Final, TypeAlias
 
 from streamfw.broker import Subscription
-from streamfw.contracts.optional import Contract
+from streamfw.contracts.following import Followable
 from streamfw.contracts.store.marks import MarkId
 from streamfw.errors import BrokerError
 from streamfw.message import Message
@@ -44,23 +43,6 @@ _HANDLED: Final = 2.0  # seconds that the answer "handled" is used, because mark
 _UNHANDLED: Final = 0.09  # seconds that other answers are used
 _Key: TypeAlias = tuple[str, int | None]
 Ask: TypeAlias = Callable[[Sequence[str]], Awaitable[Mapping[str, float]]]
-
-
-class Followable(Contract):
-    """For a source whose messages may all go to other processes too."""
-
-    @abstractmethod
-    def follow(self, following: bool) -> None:
-        """Say whether others handle the messages. Then they may be fetched a moment later."""
-
-    @abstractmethod
-    def waiting_from(self, message: Message) -> Iterable[Message]:
-        """Return the unsettled messages from this one on, also those that were not fetched yet."""
-
-    def before_settling(self, message: Message, mark: Callable[[], Awaitable[bool]]) -> bool:
-        """Return True if this is a message of the source that other processes get too. Then it is only settled after
-        `mark` has returned True."""
-        return False
 
 
 class Follower:

@@ -16,27 +16,24 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
-from streamfw.broker import Broker, Connection, UnitOfWork
+from streamfw.broker import Broker
 from streamfw.brokerkit.store.naming import APP_STORE
-from streamfw.errors import PublishError, Rejected, Unsupported
+from streamfw.contracts.store.outbox import OutboxSources
+from streamfw.errors import PublishError, Rejected
 from streamfw.message import DUE, NO_HEADERS, TOMBSTONE, Headers, Message, Outgoing, Unique, with_due
-from streamfw.outcome import Backoff, Outcome
+from streamfw.outcome import Backoff
 
 from .ownership import Origin
-from .store import Emitting, OutboxSlots, OutboxSources
-
-if TYPE_CHECKING:
-    from .waiting import Waiting
+from .store import OutboxSlots
 
 __all__ = [
     "LATE",
     "SORTED",
     "Outbox",
-    "OutboxUnit",
     "aged",
     "common_source",
     "name_of",
@@ -227,34 +224,3 @@ def restored(row: Message | Outgoing) -> Outgoing:
         unique=options.unique and Unique(options.unique[0], "replace" if options.unique[1] else "keep"),
         is_reply=options.reply,
     )
-
-
-class OutboxUnit(UnitOfWork):
-    """Stores messages for `broker`, in a transaction of the store, or each by itself. The messages of one call have
-    one name and one delay."""
-
-    publishes = True
-
-    def __init__(
-        self,
-        outbox: Outbox,
-        store: UnitOfWork | Connection,
-        broker: str,
-        origin: Origin | None = None,
-        waiting: Waiting | None = None,
-    ) -> None:
-        self._waiting = waiting
-        self._outbox, self.store, self._broker, self._origin = outbox, store, broker, origin
-
-    async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
-        """See `UnitOfWork.publish`."""
-        if self._waiting is not None and messages and self._waiting.takes(messages[0]):
-            return await self._waiting.publish(self.store, messages)
-        rows = [row_of(message, self._broker, self._origin) for message in messages]
-        if self._outbox.emit:
-            return await Emitting.of(self.store).emit(rows, self._outbox.group)
-        return await self.store.publish(rows)
-
-    async def finish(self, outcome: Outcome) -> None:
-        """Never called, because the transaction belongs to the handler or to the caller."""
-        raise Unsupported("the owner of the transaction ends it")

@@ -19,6 +19,7 @@ from streamfw.broker import Broker, Health
 from streamfw.brokerkit.signal import Signal
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import Component, RunningApp, UsingSubscriber
+from streamfw.contracts.store.outbox import OutboxSources
 from streamfw.contracts.store.relays import KnownRelay, RelayStore
 from streamfw.errors import ArgumentError, BrokerError, PublishError, Unroutable
 from streamfw.errors.publishes import is_final
@@ -34,7 +35,6 @@ from .outbox import LATE, Forward, Outbox, aged, common_source, origin_of, queue
 from .ownership import Origin, spelt
 from .refusals import Refusals
 from .sharing import GROUP, HERE, Sharing, is_double, queue_to
-from .store import OutboxSources
 
 __all__ = ["Relay"]
 

@@ -1,4 +1,8 @@
-"""The contracts of a store whose outbox is more than a plain queue."""
+"""The contract of a store whose outbox needs a replication slot.
+
+`OutboxSlots` returns a `Component`, which `streamfw.contracts` must not import. The outbox's other two contracts are in
+`streamfw.contracts.store.outbox`. This module exports them too, because the manual of a release named it as their home.
+"""
 
 from __future__ import annotations
 
@@ -7,8 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from streamfw.contracts.optional import Contract
-from streamfw.errors import PublishError
-from streamfw.message import Outgoing
+from streamfw.contracts.store.outbox import Emitting, OutboxSources
 
 if TYPE_CHECKING:
     from streamfw.component import Component
@@ -16,22 +19,12 @@ if TYPE_CHECKING:
 __all__ = ["Emitting", "OutboxSlots", "OutboxSources"]
 
 
-class OutboxSources(Contract):
-    """For a broker: the sources of a relay. Without it, the relay subscribes to plain names."""
-
-    def ordered_source(self, name: str) -> str | object:
-        """Return what to subscribe to for messages of `name` in order by key, if a plain name may not keep it."""
-        return name
-
-    def emitted_source(self, name: str) -> str | object:
-        """Return what to subscribe to for messages of `name` that were published with `Emitting.emit`, in order by
-        key."""
-        return self.ordered_source(name)
-
-
 class OutboxSlots(Contract):
-    """For a broker whose log keeps emitted messages only for a slot. `options`: those of `Outbox` for the slot that the
-    user has set. Without this contract they have no effect, like `emit` without a log."""
+    """For a broker whose log keeps emitted messages only for a slot.
+
+    In each method, `options` has those slot options of `Outbox` that the user has set. On a broker without this
+    contract, these options have no effect.
+    """
 
     @abstractmethod
     def slot_source(self, name: str, group: str, options: Mapping[str, object]) -> object:
@@ -46,11 +39,3 @@ class OutboxSlots(Contract):
     def slot_health(self, store: str, names: Sequence[str], group: str) -> Component:
         """Return a component that is unhealthy while these names lack a slot. `store`: the app's name for this
         broker."""
-
-
-class Emitting(Contract):
-    """For a connection whose log can hold messages without a queue. Without it, they are published."""
-
-    @abstractmethod
-    async def emit(self, messages: Sequence[Outgoing], group: str) -> Sequence[PublishError | None]:
-        """Like `Connection.publish`, for one group, which subscribes to `OutboxSources.emitted_source`."""

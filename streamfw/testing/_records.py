@@ -11,6 +11,7 @@ from typing import Any, Generic, TypeVar, cast
 
 from streamfw.broker import Connection, Delivery, Source, Subscription, UnitOfWork
 from streamfw.codec import decoded
+from streamfw.contracts.store.outbox import Emitting
 from streamfw.contracts.store.transactions import Transactions
 from streamfw.engine.assembly.built import BuiltSubscriber
 from streamfw.errors import PartialFailure, PublishError
@@ -18,7 +19,6 @@ from streamfw.errors.endings import ends_app
 from streamfw.memory.broker import MemoryConnection
 from streamfw.message import ORIGIN_GROUP, Message, MessageBatch, Outgoing
 from streamfw.outbox.outbox import queue_of, restored, waits
-from streamfw.outbox.store import Emitting
 from streamfw.outcome import ACK, SETTLED, Ack, Outcome, Policy, Release
 from streamfw.vocabulary.middleware import Call
 

@@ -10,8 +10,8 @@ from datetime import datetime
 
 from streamfw.broker import Position
 from streamfw.brokerkit.leases.rows import Claim
-from streamfw.features.shared.contracts import Journal, ReadableLog, Removed, SharedDelivery, Survey, Tail
-from streamfw.features.shared.requests import Scan, key_hash, packed
+from streamfw.contracts.logs import ReadableLog, Removed, Scan, SharedDelivery, Survey, key_hash, packed
+from streamfw.contracts.store.journals import Journal, Tail
 from streamfw.memory.store import Queue, Store, Stored
 from streamfw.util.cancellation import ended
 

@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from aiokafka import TopicPartition
 
 from streamfw.broker import DeadLetters
+from streamfw.contracts.logs import ONLY_FOR, only_for
 from streamfw.errors import (
     BrokerError,
     BrokerRefused,
@@ -30,7 +31,6 @@ from streamfw.errors import (
     PublishError,
     Unavailable,
 )
-from streamfw.features.shared.contracts import ONLY_FOR, only_for
 from streamfw.message import (
     ORIGIN,
     ORIGIN_GROUP,

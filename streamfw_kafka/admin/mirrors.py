@@ -20,8 +20,8 @@ from typing import Final
 import msgspec
 from aiokafka import TopicPartition
 
+from streamfw.contracts.logs import Progress
 from streamfw.errors import BrokerRefused
-from streamfw.features.shared.contracts import Progress
 from streamfw_kafka.protocol.finished import finished_in, finished_word
 
 from .cluster import Cluster

@@ -9,7 +9,7 @@ from aiokafka import TopicPartition
 
 from streamfw.broker import Delivery
 from streamfw.brokerkit.watermark import Watermark
-from streamfw.features.shared.contracts import ONLY_FOR, is_for
+from streamfw.contracts.logs import ONLY_FOR, is_for
 from streamfw.message import EXPIRES, NO_HEADERS, ORIGIN_OFFSET, ORIGIN_PARTITION, REPLY_TO, TOMBSTONE, Headers
 from streamfw_kafka.admin.group_status import SELECTIVE
 from streamfw_kafka.protocol.attempts import AttemptNotes

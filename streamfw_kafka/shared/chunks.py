@@ -18,8 +18,8 @@ from aiokafka.errors import (
     UnsupportedCodecError,
 )
 
+from streamfw.contracts.logs import OFFSET_BITS, OFFSET_MASK
 from streamfw.errors import BrokerUnavailable
-from streamfw.features.shared.requests import OFFSET_BITS, OFFSET_MASK
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.errors import response_error
 from streamfw_kafka.protocol.requests import FetchRequest

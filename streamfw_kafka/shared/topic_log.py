@@ -15,16 +15,20 @@ from aiokafka.errors import GroupAuthorizationFailedError
 
 from streamfw.broker import Position
 from streamfw.brokerkit.leases.rows import Claim
-from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
-from streamfw.features.shared.contracts import (
+from streamfw.contracts.logs import (
+    OFFSET_BITS,
+    OFFSET_MASK,
     WHERE_FORGOTTEN,
     Progress,
     ReadableLog,
+    Scan,
     SharedDelivery,
     Survey,
     Unreadable,
+    key_hash,
+    packed,
 )
-from streamfw.features.shared.requests import OFFSET_BITS, OFFSET_MASK, Scan, key_hash, packed
+from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.message import TOMBSTONE, Headers
 from streamfw.util.cancellation import ended
 from streamfw_kafka.admin.cluster import Cluster, MissingTopic

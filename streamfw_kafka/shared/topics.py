@@ -8,8 +8,8 @@ from functools import cached_property
 
 from streamfw.broker import QueueStatus, Subscription
 from streamfw.contracts.administration import Portion, Removal, RetryingMessage
+from streamfw.contracts.logs import Progress, Removed
 from streamfw.errors import BrokerRefused
-from streamfw.features.shared.contracts import Progress, Removed
 from streamfw.features.shared.discarding import SharedRemoval
 from streamfw.features.shared.handover import forget
 from streamfw.features.shared.inspection import inspecting, retries_in, status_of, waiting_in

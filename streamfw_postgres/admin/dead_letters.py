@@ -24,8 +24,8 @@ import msgspec
 from streamfw.broker import DeadLetters
 from streamfw.brokerkit.own_tables.letters import copied_row
 from streamfw.brokerkit.own_tables.routes import TableRoutes
+from streamfw.contracts.logs import ONLY_FOR, only_for
 from streamfw.errors import NotPutBack
-from streamfw.features.shared.contracts import ONLY_FOR, only_for
 from streamfw.message import ORIGIN, ORIGIN_GROUP, Message, original_headers
 from streamfw_postgres.log.tables import INTAKE, INTAKE_OF_GROUP_SQL
 from streamfw_postgres.schema import headers

@@ -14,9 +14,8 @@ import msgspec
 from streamfw.broker import Position
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.brokerkit.trouble import Trouble
+from streamfw.contracts.logs import OFFSET_BITS, ONLY_FOR, ReadableLog, Scan, SharedDelivery, Survey
 from streamfw.errors import BrokerError, BrokerRefused
-from streamfw.features.shared.contracts import ONLY_FOR, ReadableLog, SharedDelivery, Survey
-from streamfw.features.shared.requests import OFFSET_BITS, Scan
 from streamfw.util.cancellation import ended
 from streamfw_postgres.schema import headers
 

@@ -11,8 +11,8 @@ import asyncpg
 import msgspec
 
 from streamfw.brokerkit.combining import Combined
+from streamfw.contracts.logs import Removed
 from streamfw.errors import BrokerError, Rejected
-from streamfw.features.shared.contracts import Removed
 from streamfw.message import Outgoing
 from streamfw_postgres.publish.encoding import Item, columns, prepared, text_mistake
 from streamfw_postgres.schema.identifiers import placed

@@ -6,8 +6,9 @@ import logging
 
 import asyncpg
 
+from streamfw.contracts.logs import ONLY_FOR, is_for
+from streamfw.contracts.store.journals import JournalStore
 from streamfw.errors import BrokerUnavailable
-from streamfw.features.shared.contracts import ONLY_FOR, JournalStore, is_for
 from streamfw.features.shared.handover import FORGOTTEN
 from streamfw.features.shared.replica import Replica
 from streamfw.message import Message

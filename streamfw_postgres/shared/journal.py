@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from streamfw.features.shared.contracts import Journal, Removed, Tail
+from streamfw.contracts.logs import Removed
+from streamfw.contracts.store.journals import Journal, Tail
 from streamfw_postgres.log.table import LogHost, statement
 
 _APPEND = "call {schema}.journal_append($1, $2, $3, $4, null, null)"

@@ -17,8 +17,9 @@ from msgspec.structs import replace
 
 from streamfw.broker import DeadLetters, QueueStatus, Subscription
 from streamfw.contracts.administration import Portion, Removal, RetryingMessage
+from streamfw.contracts.logs import Removed
+from streamfw.contracts.store.journals import JournalStore
 from streamfw.errors import BrokerError, BrokerRefused, Unsupported
-from streamfw.features.shared.contracts import JournalStore, Removed
 from streamfw.features.shared.discarding import SharedRemoval
 from streamfw.features.shared.handover import FORGOTTEN, forget, mark_forgotten
 from streamfw.features.shared.inspection import inspecting, retries_in, status_of, waiting_in

@@ -12,7 +12,7 @@ from asyncpg import Record
 from streamfw.broker import Position
 from streamfw.brokerkit.combining import Combined
 from streamfw.brokerkit.leases.rows import Claim
-from streamfw.features.shared.contracts import SharedDelivery
+from streamfw.contracts.logs import SharedDelivery
 from streamfw.features.sqs.budget import SMALL, Budget
 from streamfw_postgres.log.reading import OpenLog
 from streamfw_postgres.log.table import LogTable

@@ -9,7 +9,7 @@ from datetime import timedelta
 import asyncpg
 import msgspec
 
-from streamfw.features.shared.contracts import Removed
+from streamfw.contracts.logs import Removed
 from streamfw.features.shared.handover import mark_forgotten
 from streamfw.features.shared.reader import Reader
 from streamfw.features.sqs.budget import Budget

@@ -12,8 +12,8 @@ from itertools import chain, dropwhile, islice
 from typing import Final, cast
 
 from streamfw.broker import Delivery, Health, Settlement, Source, Subscription
+from streamfw.contracts.following import Followable
 from streamfw.errors import BrokerClosed, BrokerUnavailable, LeaseLost, SettleBlocked, SettleError
-from streamfw.inbox.following import Followable
 from streamfw.message import Message
 
 from .change import LogSource

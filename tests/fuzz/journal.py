@@ -5,9 +5,9 @@ from contextlib import suppress
 
 import msgspec
 
+from streamfw.contracts.store.journals import Tail
 from streamfw.errors import BrokerRefused
 from streamfw.features.shared import snapshots
-from streamfw.features.shared.contracts import Tail
 from streamfw.features.shared.replica import Replica
 from streamfw.features.shared.requests import opened, sealed
 

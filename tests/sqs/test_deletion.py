@@ -2,8 +2,8 @@
 
 import pytest
 
+from streamfw.contracts.logs import Removed
 from streamfw.errors import BrokerError
-from streamfw.features.shared.contracts import Removed
 from streamfw.features.shared.reader import Reader
 from streamfw.features.sqs.contracts import Definition
 from streamfw.message import Outgoing

@@ -6,16 +6,30 @@ import asyncio
 import math
 import secrets
 from collections import Counter
-from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from logging import Logger
-from typing import Generic, Protocol, TypeAlias, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 from streamfw.brokerkit.urls import number
-from streamfw.message.delivery import Delivery
+from streamfw.contracts.leases import Claim, LeasedDelivery, RowId
+
+__all__ = [
+    "LONGEST",
+    "SHORTEST",
+    "Claim",
+    "HeldLeases",
+    "LeaseTable",
+    "LeasedDelivery",
+    "OpenRows",
+    "Row",
+    "RowId",
+    "Version",
+    "lease_mistakes",
+    "new_token",
+]
 
 Row = TypeVar("Row", bound="LeasedDelivery")
 _Row = TypeVar("_Row", bound="LeasedDelivery", contravariant=True)
-RowId: TypeAlias = Hashable
 Version = tuple[str, float | None]  # message id and timestamp
 # A renewal has a tenth of the term; see `term`.
 SHORTEST, LONGEST = 1.0, 86400.0
@@ -32,34 +46,6 @@ def lease_mistakes(lease: float, where: str) -> list[str]:
 def new_token() -> int:
     """Return a token for a claim: 62 random bits, never 0, which means no owner."""
     return secrets.randbits(62) | 1
-
-
-class Claim:
-    """What all deliveries of a claim share: the token, and when the lease ends (`until`, monotonic clock).
-
-    `until` counts from before the claim was sent, so it ends before the lease in the database. Renewed rows get a new
-    object, so a row that could not be renewed keeps its own time.
-    """
-
-    __slots__ = ("token", "until")
-    leased = True
-    """Whether a lease holds the rows. It can be renewed."""
-
-    def __init__(self, token: int, until: float) -> None:
-        self.token = token
-        self.until = until
-
-
-class LeasedDelivery(Delivery, gc=False, kw_only=True):
-    """A claimed row. ``gc=False`` is safe, because it refers only to text, bytes, numbers and its claim, which refers
-    to no row. `recovered`: see `suspects`. `stored_headers`: the column of a standard table, which middleware
-    cannot change."""
-
-    id: RowId
-    claim: Claim
-    priority: int
-    recovered: int = 0
-    stored_headers: bytes | None = None
 
 
 class HeldLeases(Protocol[_Row]):

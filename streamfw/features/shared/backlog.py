@@ -15,7 +15,9 @@ from collections.abc import Container, Iterable, Sequence
 
 import msgspec
 
-from .requests import OFFSET_BITS, PARTITIONS, Int64, Refill, Scan
+from streamfw.contracts.logs import OFFSET_BITS, PARTITIONS, Scan
+
+from .requests import Int64, Refill
 
 
 class Limits(msgspec.Struct, frozen=True, array_like=True):

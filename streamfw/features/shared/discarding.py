@@ -14,13 +14,13 @@ from typing import Final, TypeAlias
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.rows import Claim, new_token
 from streamfw.contracts.administration import PORTION, Portion, Removal
+from streamfw.contracts.logs import OFFSET_BITS, ReadableLog, SharedDelivery, is_for, only_for
 from streamfw.errors import PublishError, Unsupported
 from streamfw.message import Outgoing
 
-from .contracts import ReadableLog, SharedDelivery, is_for, only_for
 from .inspection import leased, waiting_in
 from .replica import Replica
-from .requests import OFFSET_BITS, Finish, Request, Trim
+from .requests import Finish, Request, Trim
 
 __all__ = ["SharedRemoval"]
 

@@ -16,13 +16,23 @@ from contextlib import suppress
 from itertools import zip_longest
 from typing import Final
 
+from streamfw.contracts.logs import (
+    OFFSET_BITS,
+    OFFSET_MASK,
+    WHERE_FORGOTTEN,
+    Progress,
+    ReadableLog,
+    Removed,
+    Scan,
+    packed,
+)
+from streamfw.contracts.store.journals import JournalStore
 from streamfw.errors import BrokerRefused
 
-from .contracts import WHERE_FORGOTTEN, JournalStore, Progress, ReadableLog, Removed
 from .inspection import inspecting, status_of
 from .machine import Machine, Result
 from .replica import Replica
-from .requests import OFFSET_BITS, OFFSET_MASK, Request, Scan, Seek, packed
+from .requests import Request, Seek
 
 logger = logging.getLogger("streamfw.shared")
 

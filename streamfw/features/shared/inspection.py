@@ -11,10 +11,10 @@ from contextlib import asynccontextmanager
 from streamfw.broker import QueueStatus
 from streamfw.brokerkit.leases.rows import Claim
 from streamfw.contracts.administration import RetryingMessage
+from streamfw.contracts.logs import OFFSET_BITS, OFFSET_MASK, ReadableLog, SharedDelivery
+from streamfw.contracts.store.journals import JournalStore
 
-from .contracts import JournalStore, ReadableLog, SharedDelivery
 from .replica import Replica
-from .requests import OFFSET_BITS, OFFSET_MASK
 
 
 @asynccontextmanager

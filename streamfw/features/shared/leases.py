@@ -11,8 +11,8 @@ from typing import Final
 from streamfw.broker import Subscription
 from streamfw.brokerkit.leases.renewal import Renewer
 from streamfw.brokerkit.leases.rows import Claim, OpenRows
+from streamfw.contracts.logs import SharedDelivery
 
-from .contracts import SharedDelivery
 from .reader import Reader, micros
 from .requests import Held, Note, Renew
 

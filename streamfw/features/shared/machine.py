@@ -21,23 +21,10 @@ from typing import Literal, TypeAlias
 
 import msgspec
 
+from streamfw.contracts.logs import OFFSET_BITS, Scan
+
 from .backlog import Backlog, Key, Limits
-from .requests import (
-    OFFSET_BITS,
-    Claim,
-    Extend,
-    Finish,
-    Int64,
-    Note,
-    Refill,
-    Renew,
-    Request,
-    Return,
-    Row,
-    Scan,
-    Seek,
-    Trim,
-)
+from .requests import Claim, Extend, Finish, Int64, Note, Refill, Renew, Request, Return, Row, Seek, Trim
 
 Standing: TypeAlias = Literal["held", "expired", "finished"]
 """A message, seen from a claim that had it."""

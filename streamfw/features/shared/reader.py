@@ -11,13 +11,14 @@ from typing import Self, TypeAlias, cast
 
 from streamfw.broker import Position, QueueStatus
 from streamfw.brokerkit.leases import rows
+from streamfw.contracts.logs import OFFSET_BITS, ReadableLog, SharedDelivery, Unreadable, is_for, only_for
+from streamfw.contracts.store.journals import Journal, JournalStore
 
-from .contracts import Journal, JournalStore, ReadableLog, SharedDelivery, Unreadable, is_for, only_for
 from .handover import recover, take_over
 from .inspection import status_of
 from .machine import Grant, Standing
 from .replica import Receiver, Replica
-from .requests import OFFSET_BITS, Claim, Extend, Finish, Held, Request, Return, Seek
+from .requests import Claim, Extend, Finish, Held, Request, Return, Seek
 from .returned import Returned
 from .scanner import REST, Scanner
 

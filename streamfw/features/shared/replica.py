@@ -19,13 +19,14 @@ from itertools import islice
 from typing import Final
 
 from streamfw.brokerkit.signal import Signal
+from streamfw.contracts.logs import Scan
+from streamfw.contracts.store.journals import Journal, Tail
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.util.cancellation import ended
 
 from . import snapshots
-from .contracts import Journal, Tail
 from .machine import Grant, Machine, Result
-from .requests import Claim, Extend, Refill, Request, Return, Row, Scan, Seek, decode_row, encode_row, validate
+from .requests import Claim, Extend, Refill, Request, Return, Row, Seek, decode_row, encode_row, validate
 
 log = logging.getLogger("streamfw.shared")
 

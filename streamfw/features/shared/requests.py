@@ -1,29 +1,22 @@
 """The requests in a journal. They are a stored format, together with the rules of `machine`.
 
-An *address* is a partition and an offset in one integer. A *key hash* has the partition in its low 15 bits. Its other
-bits are zero for messages without a key. Times are microseconds. A claim's number is chosen by its process.
+`streamfw.contracts.logs` explains addresses and key hashes. It also has `Scan`, the request with the tag 1, because a
+log returns it. Times are microseconds. A claim's number is chosen by its process.
 """
 
 from __future__ import annotations
 
-import sys
-from array import array
-from collections.abc import Iterable
-from hashlib import blake2b
 from typing import Annotated, Final, TypeAlias
 from zlib import crc32
 
 import msgspec
 
+from streamfw.contracts.logs import Count, Scan
 from streamfw.errors import BrokerRefused
 
 VERSION: Final = 1
 """The first byte of each row and snapshot. Any change of the rules needs a new one."""
-PARTITIONS: Final = 1 << 15
-OFFSET_BITS: Final = 48
-OFFSET_MASK: Final = (1 << OFFSET_BITS) - 1
 
-Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 Int64: TypeAlias = Annotated[int, msgspec.Meta(ge=-(2**62), le=2**63 - 1)]
 """A number in a snapshot that can still be stored after rows have changed it."""
 ClaimNumber: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
@@ -32,50 +25,8 @@ Held: TypeAlias = tuple[int, int, int]
 """The claim and the address of the last message that a process has of a key, and how many it has."""
 
 
-def key_hash(key: bytes | None, partition: int) -> int:
-    """Return a key hash, for logs that store none."""
-    if key is None:
-        return partition
-    return int.from_bytes(blake2b(key, digest_size=8).digest(), signed=True) & -PARTITIONS | partition
-
-
-def packed(numbers: Iterable[int]) -> bytes:
-    """Return signed 64-bit integers in big-endian order."""
-    values = array("q", numbers)
-    if sys.byteorder == "little":
-        values.byteswap()
-    return values.tobytes()
-
-
-def unpacked(raw: bytes) -> array[int]:
-    """Undo `packed`."""
-    values = array("q", raw)
-    if sys.byteorder == "little":
-        values.byteswap()
-    return values
-
-
 class _Request(msgspec.Struct, array_like=True, omit_defaults=True, gc=False):
     pass
-
-
-class Scan(_Request, tag=1):
-    """Indexes the records from address `first` to before `end`. `addresses` is empty if the range has no gaps."""
-
-    first: Count
-    end: Count
-    hashes: bytes
-    addresses: bytes = b""
-
-    def __post_init__(self) -> None:
-        expected = len(self.addresses) or (8 * (self.end - self.first) if self.hashes else 0)
-        if len(self.hashes) != expected or expected % 8:
-            raise ValueError("a scan needs one key hash per address")
-
-    def records(self) -> Iterable[tuple[int, int]]:
-        """Return the key hash and the address of each record."""
-        addresses = unpacked(self.addresses) if self.addresses else range(self.first, self.end)
-        return zip(unpacked(self.hashes), addresses, strict=False)
 
 
 class Refill(_Request, tag=2):

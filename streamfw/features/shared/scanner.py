@@ -15,13 +15,13 @@ import math
 from typing import Final
 
 from streamfw.brokerkit.signal import Signal
+from streamfw.contracts.logs import OFFSET_BITS, ReadableLog, Survey, Unreadable
 from streamfw.errors import BrokerClosed
 from streamfw.util.cancellation import ended
 
-from .contracts import ReadableLog, Survey, Unreadable
 from .handover import offsets_in, progress_of
 from .replica import Replica
-from .requests import OFFSET_BITS, Refill, Request, Seek, Trim
+from .requests import Refill, Request, Seek, Trim
 
 log = logging.getLogger("streamfw.shared")
 

@@ -7,9 +7,11 @@ from collections import deque
 
 import msgspec
 
+from streamfw.contracts.logs import packed, unpacked
+
 from .backlog import Key, Limits, Parked
 from .machine import Lease, LeaseKind, Machine, Tried
-from .requests import Int64, opened, packed, sealed, unpacked
+from .requests import Int64, opened, sealed
 
 _COUNTERS = ("now", "wall", "digest", "leased", "seeks", "scanner", "scanned_at", "last_pause")
 

@@ -24,11 +24,12 @@ from streamfw.brokerkit.leases.term import term_of
 from streamfw.brokerkit.signal import Signal
 from streamfw.brokerkit.suspects import PROCESS_DIED, cause_of_death, is_condemned, names
 from streamfw.brokerkit.trouble import Trouble
+from streamfw.contracts.logs import Logs, SharedDelivery
+from streamfw.contracts.store.journals import JournalStore
 from streamfw.errors import BrokerError, LeaseLost, SettleError, Unsupported
 from streamfw.message import Outgoing, dead_letter_headers
 from streamfw.outcome import ACK, Ack, DeadLetter, Drop, Release, Retry
 
-from .contracts import JournalStore, Logs, SharedDelivery
 from .leases import VOID, Leases
 from .options import Shared
 from .presence import Presence

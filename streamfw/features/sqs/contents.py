@@ -15,8 +15,8 @@ from typing import Final
 
 import msgspec
 
+from streamfw.contracts.logs import ONLY_FOR
 from streamfw.errors import ArgumentError
-from streamfw.features.shared.contracts import ONLY_FOR
 from streamfw.message import NO_HEADERS, Headers, Message
 
 from .errors import SqsError, invalid, missing

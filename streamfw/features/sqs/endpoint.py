@@ -12,8 +12,8 @@ import msgspec
 from starlette.types import Receive, Scope, Send
 
 from streamfw.brokerkit.trouble import Trouble
+from streamfw.contracts.logs import Removed
 from streamfw.errors import BrokerClosed, StreamError
-from streamfw.features.shared.contracts import Removed
 from streamfw.message import new_message_id
 
 from . import managing, receiving, redrive, sending, shapes

@@ -18,7 +18,7 @@ import msgspec
 
 from streamfw.broker import QueueStatus
 from streamfw.brokerkit.combining import Combined
-from streamfw.features.shared.contracts import Removed
+from streamfw.contracts.logs import Removed
 from streamfw.features.shared.reader import Reader
 
 from .attributes import is_name

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Collection, Sequence
 from functools import partial
 
-from streamfw.features.shared.contracts import SharedDelivery
+from streamfw.contracts.logs import SharedDelivery
 from streamfw.features.shared.reader import Receipt
 
 from . import contents

@@ -25,8 +25,8 @@ from typing import Final
 import msgspec
 
 from streamfw.brokerkit.trouble import Trouble
+from streamfw.contracts.logs import SharedDelivery
 from streamfw.errors import BrokerError, Rejected
-from streamfw.features.shared.contracts import SharedDelivery
 from streamfw.message import Outgoing, new_message_id
 from streamfw.util.cancellation import ended
 

@@ -9,8 +9,8 @@ from typing import Any
 
 from streamfw.broker import Broker, Capabilities, Order
 from streamfw.brokerkit.own_tables.letters import ROW, ROW_OF
+from streamfw.contracts.logs import ONLY_FOR
 from streamfw.errors import TooLarge
-from streamfw.features.shared.contracts import ONLY_FOR
 from streamfw.message import (
     ERROR,
     ERROR_PLACE,

@@ -9,11 +9,11 @@ import pytest
 from streamfw.app import App
 from streamfw.broker import Broker, Subscription
 from streamfw.contracts.store.marks import MarkStore
+from streamfw.contracts.store.outbox import OutboxSources
 from streamfw.contracts.store.transactions import Transactions
 from streamfw.errors import PartialFailure
 from streamfw.inbox.inbox import Inbox, InboxMode
 from streamfw.memory.broker import MemoryBroker
-from streamfw.outbox.store import OutboxSources
 from streamfw.vocabulary.declaration import Batch, subscriber
 
 from ._app_kit import AT_ONCE, AppKit

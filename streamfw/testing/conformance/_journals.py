@@ -8,7 +8,8 @@ from contextlib import closing
 import pytest
 
 from streamfw.broker import Broker, Connection
-from streamfw.features.shared.contracts import JournalStore, Removed
+from streamfw.contracts.logs import Removed
+from streamfw.contracts.store.journals import JournalStore
 
 from ._stores import StoreKit, lacks
 

@@ -7,9 +7,9 @@ import pytest
 
 from streamfw import App, Shared, subscriber
 from streamfw.broker import Subscription
+from streamfw.contracts.logs import ONLY_FOR, Removed, only_for
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.features.shared import replica, snapshots
-from streamfw.features.shared.contracts import ONLY_FOR, Removed, only_for
 from streamfw.features.shared.reader import Reader
 from streamfw.features.sqs.contracts import Definition
 from streamfw.message import Headers

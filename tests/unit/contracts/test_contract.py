@@ -1,6 +1,7 @@
 """A back end offers a contract by implementing it. Those of earlier releases do so by a flag."""
 
 import re
+from importlib import import_module
 from pathlib import Path
 
 import msgspec
@@ -73,6 +74,16 @@ def test_the_manual_names_every_contract():
     source = "".join(path.read_text() for path in root.glob("streamfw/**/*.py"))
     page = (root / "docs/writing-a-broker.md").read_text()
     assert [name for name in re.findall(r"class (\w+)\(Contract\)", source) if f"`{name}`" not in page] == []
+
+
+def test_each_contract_is_defined_where_the_manual_says():
+    page = (Path(__file__).parents[3] / "docs/writing-a-broker.md").read_text()
+    section = page.partition("| contract | in `streamfw.` | gives |")[2].partition("Some features need more")[0]
+    in_table = re.findall(r"^\| (`.*?`) \| `(\S+)` \|", section, re.MULTILINE)
+    in_text = re.findall(r"`(\w+)`\s\(`(\S+)`\)", section)
+    homes = {name: f"streamfw.{path}" for names, path in in_table + in_text for name in re.findall(r"\w+", names)}
+    assert len(homes) > 25
+    assert {name: getattr(import_module(home), name).__module__ for name, home in homes.items()} == homes
 
 
 def test_status_names_a_broker_without_administration(monkeypatch, capsys):

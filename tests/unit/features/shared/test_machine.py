@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from streamfw.contracts.logs import Scan, packed
 from streamfw.errors import BrokerRefused
 from streamfw.features.shared import snapshots
 from streamfw.features.shared.backlog import Limits
@@ -24,12 +25,10 @@ from streamfw.features.shared.requests import (
     Renew,
     Return,
     Row,
-    Scan,
     Seek,
     Trim,
     decode_row,
     encode_row,
-    packed,
     validate,
 )
 

@@ -1,36 +1,73 @@
-"""The two things that a back end can give a shared reader: a log and a journal. All I/O raises `BrokerError`."""
+"""The contract of a log from which the workers of many processes claim single messages, as `Shared` does.
+
+An *address* is a partition and an offset in one integer. A *key hash* has the partition in its low 15 bits. Its other
+bits are zero for messages without a key. Journals (`streamfw.contracts.store.journals`) store both, so their layout
+must not change. All I/O raises `BrokerError`.
+"""
 
 from __future__ import annotations
 
 import json
 import math
+import sys
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Mapping, Sequence
+from array import array
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final, NamedTuple
+from hashlib import blake2b
+from typing import Annotated, Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from streamfw.broker import Position, Subscription
-from streamfw.brokerkit.leases.rows import Claim, LeasedDelivery
+from streamfw.contracts.broker import Position
+from streamfw.contracts.leases import Claim, LeasedDelivery
 from streamfw.contracts.optional import Contract
+from streamfw.contracts.subscription import Subscription
 from streamfw.errors import ArgumentError, BrokerRefused, BrokerUnavailable
 from streamfw.message import ORIGIN_OFFSET, ORIGIN_PARTITION, Headers, Message
 
-from .requests import OFFSET_BITS, OFFSET_MASK, Scan
+PARTITIONS: Final = 1 << 15
+OFFSET_BITS: Final = 48
+OFFSET_MASK: Final = (1 << OFFSET_BITS) - 1
+
+Count: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 
 ONLY_FOR: Final = "streamfw-only-for"
-"""Header of a dead letter with its log and group. When it is requeued, the other groups of that log pass over it."""
+"""A header that names the log and the group of a dead letter. If the letter is requeued, the other groups skip it."""
 WHERE_FORGOTTEN: Final = "the place at which it was forgotten"
 
 
+def key_hash(key: bytes | None, partition: int) -> int:
+    """Compute the key hash of a record, for a log that does not store key hashes."""
+    if key is None:
+        return partition
+    return int.from_bytes(blake2b(key, digest_size=8).digest(), signed=True) & -PARTITIONS | partition
+
+
+def packed(numbers: Iterable[int]) -> bytes:
+    """Return signed 64-bit integers in big-endian order."""
+    values = array("q", numbers)
+    if sys.byteorder == "little":
+        values.byteswap()
+    return values.tobytes()
+
+
+def unpacked(raw: bytes) -> array[int]:
+    """Undo `packed`."""
+    values = array("q", raw)
+    if sys.byteorder == "little":
+        values.byteswap()
+    return values
+
+
 def only_for(name: str, group: str) -> str:
-    """Return the value of `ONLY_FOR`."""
+    """Return the value of the header `ONLY_FOR` for a group of the log `name`."""
     return json.dumps([name, group])
 
 
 def is_for(record: Message, group: str) -> bool:
-    """Return False for a requeued dead letter of another group. Removes the header that says so."""
+    """Return False if the record is a requeued dead letter of another group. Remove its header `ONLY_FOR` if that
+    header names the record's own log."""
     with suppress(ArgumentError):  # the runtime reports unreadable headers
         label = record.headers.raw(ONLY_FOR) or b""
         if label.startswith(f"[{json.dumps(record.name)}, ".encode()):
@@ -40,7 +77,8 @@ def is_for(record: Message, group: str) -> bool:
 
 
 class Progress(NamedTuple):
-    """The finished messages of a partition: all before `first`, and those after it whose digit is 0."""
+    """The finished messages of a partition. All messages before `first` are finished. `digits` has one digit for each
+    later message, and that digit is 0 if the message is finished."""
 
     first: int
     digits: str = ""
@@ -51,15 +89,14 @@ class Removed(BrokerRefused):
 
 
 class Unreadable(BrokerUnavailable):
-    """One `partition` cannot be read, and others may. The next survey has the reason as its `problem`."""
+    """One `partition` cannot be read, but the others may be readable. The next survey has the reason in `problem`."""
 
     partition: int
 
 
 class SharedDelivery(LeasedDelivery, gc=False, kw_only=True):
-    """A record of a log. `id` is its address. `may_ask` must also be set if it may have the header `ONLY_FOR`.
-
-    `first_claimed`: seconds since 1970.
+    """A record of a log. `id` is its address. The log must also set `may_ask` if the record may have the header
+    `ONLY_FOR`. `first_claimed` is in seconds since 1970.
     """
 
     id: int
@@ -79,15 +116,38 @@ class SharedDelivery(LeasedDelivery, gc=False, kw_only=True):
 
     @property
     def receipt(self) -> tuple[int, int]:
-        """The claim's number and the address. Any reader of the group accepts it."""
+        """The claim's number and the address. Any reader of the group accepts this receipt."""
         return self.claim.token, self.id
 
     def origin_headers(self) -> Mapping[str, str]:
         return {ORIGIN_PARTITION: str(self.partition), ORIGIN_OFFSET: str(self.offset), ONLY_FOR: self.reader}
 
 
+class Scan(msgspec.Struct, array_like=True, omit_defaults=True, gc=False, tag=1):
+    """The key hashes and the addresses of the records from address `first` to before `end`, both as `packed` returns
+    them. `addresses` is empty if the range has no gaps.
+
+    A reader writes a scan into its journal as it is, so the fields and the tag are a stored format.
+    """
+
+    first: Count
+    end: Count
+    hashes: bytes
+    addresses: bytes = b""
+
+    def __post_init__(self) -> None:
+        expected = len(self.addresses) or (8 * (self.end - self.first) if self.hashes else 0)
+        if len(self.hashes) != expected or expected % 8:
+            raise ValueError("a scan needs one key hash per address")
+
+    def records(self) -> Iterable[tuple[int, int]]:
+        """Return the key hash and the address of each record."""
+        addresses = unpacked(self.addresses) if self.addresses else range(self.first, self.end)
+        return zip(unpacked(self.hashes), addresses, strict=False)
+
+
 class Survey(msgspec.Struct):
-    """A look at a log.
+    """What a reader learns from one look at a log.
 
     - `bounds`: the first address and the end of each partition.
     - `scans`: the next records of the partitions that have some.
@@ -105,8 +165,8 @@ class Survey(msgspec.Struct):
 
 
 class ReadableLog(ABC):
-    """A log, opened for one reader. `identity` names it among the journals of a store. `epoch` tells it from
-    earlier logs of that identity."""
+    """A log, opened for one reader. A store finds the log's journals by `identity`. `epoch` distinguishes the log
+    from earlier logs that had the same identity."""
 
     name: str
     identity: str
@@ -120,12 +180,13 @@ class ReadableLog(ABC):
 
     @abstractmethod
     def watch(self, grown: Callable[[], None]) -> None:
-        """Call `grown` when there may be new records, until `close`. It is only a hint."""
+        """Call `grown` when there may be new records, until `close`. A call is only a hint."""
 
     @abstractmethod
     async def survey(self, positions: Mapping[int, int], epoch: str, most: int) -> Survey:
-        """Scan about `most` records from these addresses on, by partition. Other partitions are scanned from their
-        start. `epoch` is that of the last restart. With 0 records, nothing is written."""
+        """Scan about `most` records. `positions` has the address at which each partition's scan begins, and a partition
+        that it lacks is scanned from its start. `epoch` is the epoch of the last `Survey.restart`. If `most` is 0, the
+        survey writes nothing."""
 
     @abstractmethod
     async def rescan(self, first: int, end: int) -> Scan:
@@ -133,7 +194,8 @@ class ReadableLog(ABC):
 
     @abstractmethod
     async def read(self, addresses: Sequence[int], claim: Claim, max_bytes: int) -> Sequence[SharedDelivery | None]:
-        """Return the records in this order, as far as they fit, and at least one. None: that record is gone."""
+        """Return the records at `addresses` in this order: as many as fit into `max_bytes`, and at least one. None
+        stands for a record that is gone."""
 
     @abstractmethod
     async def locate(self, to: Position) -> list[int]:
@@ -145,18 +207,20 @@ class ReadableLog(ABC):
 
     async def stored_after(self, moment: float) -> list[int]:
         """Return the first address of each partition that was stored after a time of the journal's clock, or its end.
-        Nothing if the log has another clock."""
+        Return an empty list if the log and the journal have different clocks."""
         return []
 
     async def positions_of(self, group: str, at: int) -> dict[str, Collection[Progress]]:
-        """Return the positions that the broker has for a group, unless a journal of the time `at` includes them. The
-        keys describe them. Raises `BrokerRefused` if a journal cannot continue there."""
+        """Return the positions that the broker itself has stored for a group. Leave out those that the group's journal
+        already included at the time `at`. Each key is a description of its position. Raises `BrokerRefused` if a
+        journal cannot continue from such a position."""
         return {}
 
     async def report(  # noqa: B027 - for a broker that does not see the journals
         self, group: str, progress: Callable[[], Mapping[int, Progress]], at: int, readers: int, seconds: float
     ) -> None:
-        """Tell the broker a group's progress `at` a time of its journal, and its `readers` for the next `seconds`."""
+        """Tell the broker what progress a group had made at the time `at` of its journal, and that the group has this
+        number of `readers` for the next `seconds`."""
 
     def cache_for(self, unfinished: Callable[[], set[int]]) -> None:  # noqa: B027 - most logs have no cache
         """Take a function that returns the addresses that may still be read."""
@@ -173,72 +237,9 @@ class ReadableLog(ABC):
         """Free everything. Never raises."""
 
 
-class Tail(msgspec.Struct):
-    """Consecutive rows of a journal with their times, and the store's time. All are microseconds since 1970."""
-
-    times: Sequence[int]
-    rows: Sequence[bytes]
-    now: int
-
-
-class Journal(ABC):
-    """The numbered rows of one group, opened for one reader.
-
-    A replica names its last row by number (`seen`) and time (`stamp`). If that row was deleted after a snapshot, or
-    lost in a crash of the store, the answer is None and nothing is written. `poll`: seconds between two idle looks.
-    """
-
-    poll: float
-
-    @abstractmethod
-    def watch(self, changed: Callable[[], None]) -> None:
-        """Call `changed` after a `notify` of any process, until `close`. It is only a hint."""
-
-    @abstractmethod
-    def notify(self) -> None:
-        """Tell idle readers that they may get messages."""
-
-    @abstractmethod
-    async def snapshots(self) -> Sequence[tuple[int, int, bytes]]:
-        """Return number, time and data of the last two snapshots, the newest first. That of a new group is empty.
-        Raises `Removed`."""
-
-    @abstractmethod
-    async def exchange(self, seen: int, stamp: int, row: bytes | None) -> Tail | None:
-        """Append a row durably, and return the unseen ones up to it. Without a row, return all unseen ones."""
-
-    @abstractmethod
-    async def save(self, seen: int, stamp: int, snapshot: bytes) -> None:
-        """Store the state after a row, and delete the rows before the previous snapshot."""
-
-    async def attend(self, reader: int, seconds: float) -> int:
-        """Count a subscriber as present for so long. Return how many are."""
-        return 0
-
-    async def attendance(self) -> tuple[int | None, float | None]:
-        """Return the number of present subscribers, and the seconds since the last one left. None: unknown."""
-        return None, None
-
-    @abstractmethod
-    def close(self) -> None:
-        """Stop watching."""
-
-
 class Logs(Contract):
     """For a connection with logs."""
 
     @abstractmethod
     async def open_log(self, log: object, subscription: Subscription | None = None) -> ReadableLog:
         """Open the log that one of this broker's source objects names. With a subscription, create what it needs."""
-
-
-class JournalStore(Contract):
-    """For a connection that stores journals."""
-
-    @abstractmethod
-    async def open_journal(self, identity: str, group: str, create: bool = True) -> Journal:
-        """Open the journal of a group on a log. Without `create`, raises `Removed` if there is none."""
-
-    @abstractmethod
-    async def drop_journal(self, identity: str, group: str) -> None:
-        """Delete a journal if it exists. Its readers get `Removed`."""

@@ -7,9 +7,8 @@ from typing import Any, Final, NoReturn
 
 import msgspec
 
+from streamfw.deprecated.members import C, for_each_subclass
 from streamfw.errors import Unsupported
-
-from .members import C, for_each_subclass
 
 _FLAGS: Final = {
     "Transactions": "store",

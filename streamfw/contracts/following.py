@@ -1,0 +1,31 @@
+"""The contract by which an inbox saves work when several processes receive the same messages.
+
+A process *follows* while other processes handle those messages first. `streamfw.inbox.following` has the rules.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Awaitable, Callable, Iterable
+
+from streamfw.contracts.optional import Contract
+from streamfw.message import Message
+
+__all__ = ["Followable"]
+
+
+class Followable(Contract):
+    """For a source whose messages may all go to other processes too."""
+
+    @abstractmethod
+    def follow(self, following: bool) -> None:
+        """Tell the source whether other processes handle its messages. If so, it may fetch them a moment later."""
+
+    @abstractmethod
+    def waiting_from(self, message: Message) -> Iterable[Message]:
+        """Return the unsettled messages from this one on, also those that were not fetched yet."""
+
+    def before_settling(self, message: Message, mark: Callable[[], Awaitable[bool]]) -> bool:
+        """Return True if `message` comes from this source and other processes receive it too. The source must then
+        call `mark`, and settle the message only after `mark` has returned True."""
+        return False

@@ -1,0 +1,44 @@
+"""Deliveries that a process holds for a limited time: rows of a queue table, and records of a shared log."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from typing import TypeAlias
+
+from streamfw.message.delivery import Delivery
+
+__all__ = ["Claim", "LeasedDelivery", "RowId"]
+
+RowId: TypeAlias = Hashable
+
+
+class Claim:
+    """What all deliveries of a claim share: the token, and when the lease ends (`until`, monotonic clock).
+
+    `until` is counted from before the claim was sent, so it is earlier than the end of the lease in the database.
+    Renewed rows get a new `Claim`, so a row that could not be renewed keeps its old `until`.
+    """
+
+    __slots__ = ("token", "until")
+    leased = True
+    """True if a lease, which can be renewed, holds the rows."""
+
+    def __init__(self, token: int, until: float) -> None:
+        self.token = token
+        self.until = until
+
+
+class LeasedDelivery(Delivery, gc=False, kw_only=True):
+    """A claimed row.
+
+    - `recovered`: how often the row's lease has ended without a settlement; see `streamfw.brokerkit.leases.suspects`.
+    - `stored_headers`: the headers as a standard table has stored them. Middleware cannot change this copy.
+
+    ``gc=False`` is safe: a delivery refers only to text, bytes, numbers and its claim, and a claim refers to no row.
+    """
+
+    id: RowId
+    claim: Claim
+    priority: int
+    recovered: int = 0
+    stored_headers: bytes | None = None
