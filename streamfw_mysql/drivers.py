@@ -6,18 +6,17 @@ import asyncio
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, cast
+from typing import Any, Final, cast
 
+from streamfw.brokerkit.store.callers import Drivers, value_of
 from streamfw.contracts.store.sql import in_thread
-from streamfw.errors import Unsupported
 from streamfw.orm import base as orm
-from streamfw.orm.drivers import Caller, callers_of, value_of
 
 from .errors import READ_ONLY, Lost, is_lost, number, translated
 from .link import Result
 from .private import descriptor_of, has_broken_stream
 
-__all__ = ["LentLink", "mysql_callers", "send_on"]
+__all__ = ["DRIVERS", "LentLink", "send_on"]
 
 
 async def send_on(driver: Any, statements: Sequence[str]) -> Result:
@@ -32,15 +31,17 @@ async def send_on(driver: Any, statements: Sequence[str]) -> Result:
         await value_of(cursor.close())
 
 
-def mysql_callers(using: object) -> list[Caller]:
-    """See `callers_of`."""
-    callers = callers_of(using, ("mysql", "mariadb"))
-    if callers[0].bind is None and not all(hasattr(callers[0].plain, name) for name in ("get_autocommit", "cursor")):
-        raise Unsupported(
-            f"using={type(using).__name__}: a connection of asyncmy, aiomysql, PyMySQL, mysqlclient or Django, or a "
-            "session or connection of SQLAlchemy, to the broker's MySQL database is needed"
-        )
-    return callers
+def _is_connection(driver: object) -> bool:
+    return hasattr(driver, "get_autocommit") and hasattr(driver, "cursor")
+
+
+DRIVERS: Final = Drivers(
+    dialects=("mysql", "mariadb"),
+    accepts=_is_connection,
+    given="{using.__name__}",
+    libraries="asyncmy, aiomysql, PyMySQL, mysqlclient or Django",
+    target="the broker's MySQL database",
+)
 
 
 class LentLink:

@@ -9,19 +9,17 @@ import sqlite3
 from collections.abc import Sequence
 from contextlib import closing
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
-from streamfw.brokerkit.sql.connection import SqlConnection, check_format
+from streamfw.brokerkit.sql.callers import ELSEWHERE, Elsewhere, SqlCallerUnit
+from streamfw.brokerkit.sql.connection import check_format
 from streamfw.brokerkit.sql.database import Session, Work
 from streamfw.brokerkit.sql.jobs import SqlRecords
 from streamfw.brokerkit.sql.queues import Queues
-from streamfw.brokerkit.store.caller_unit import CallerUnit, Committed
+from streamfw.brokerkit.store.callers import Drivers, no_transaction
 from streamfw.contracts.store.jobs import Records
-from streamfw.contracts.store.transactions import Transactions
-from streamfw.errors import BrokerError, BrokerRefused, PublishError, Unsupported
+from streamfw.errors import BrokerRefused, PublishError
 from streamfw.message import Outgoing
-from streamfw.orm.drivers import callers_of, no_transaction
-from streamfw.outcome import Outcome
 
 from .connection import migrate
 from .private import Aiosqlite, is_aiosqlite
@@ -48,50 +46,50 @@ def _in_empty_tables(reading: Work[T]) -> T:
         return perform(reading, empty)
 
 
-class CallerTransaction(CallerUnit):
-    """The transaction of a connection that does not belong to streamfw. The caller commits it or rolls it back."""
+def _is_connection(driver: object) -> bool:
+    return isinstance(driver, HandlerConnection | sqlite3.Connection) or is_aiosqlite(driver)
 
-    publishes = True
 
-    def __init__(self, using: Any, path: str, queues: Queues) -> None:
+_DRIVERS: Final = Drivers(
+    dialects=("sqlite",),
+    accepts=_is_connection,
+    given="{driver.__name__}",
+    libraries="sqlite3, aiosqlite or Django",
+    target="the broker's SQLite file",
+)
+
+
+class CallerTransaction(SqlCallerUnit):
+    """A caller's transaction in the SQLite file at `path`."""
+
+    def __init__(self, using: object, path: str, queues: Queues) -> None:
+        super().__init__(using, _DRIVERS)
         self._path, self._queues = path, queues
-        self.connection, self._callers = using, callers_of(using, ("sqlite",))
-        if self._callers[0].bind is None:
-            self._check(self._callers[0].plain)
 
-    def _check(self, driver: Any) -> None:
-        if isinstance(driver, HandlerConnection):
-            return
-        if not isinstance(driver, sqlite3.Connection) and not is_aiosqlite(driver):
-            raise Unsupported(
-                f"using={type(driver).__name__}: a connection of sqlite3, aiosqlite or Django, or a session or "
-                "connection of SQLAlchemy, to the broker's SQLite file is needed"
-            )
+    def _wrong_database(self) -> Exception:
+        return BrokerRefused(f"using=: this connection leads to another database than SQLite {self._path}")
 
-    async def _run(self, work: Work[T], writes: bool = True) -> T:
-        """Errors of sqlite3 are raised as they are, like those of the caller's own statements."""
+    async def _run_on(self, work: Work[T], writes: bool, driver: object) -> T | Elsewhere:
+        """Run `work` in the thread that `driver` belongs to."""
 
-        def run(driver: sqlite3.Connection) -> list[T]:
-            if not is_file(driver, self._path):
-                return []
-            if writes and not driver.in_transaction:  # sqlite3 begins one at a write, unless it commits each
-                if driver.isolation_level is None or getattr(driver, "autocommit", None) is True:
+        def run(plain: sqlite3.Connection) -> T | Elsewhere:
+            if not is_file(plain, self._path):
+                return ELSEWHERE
+            # sqlite3 begins a transaction at the first write, unless it is set to commit each statement.
+            if writes and not plain.in_transaction:
+                if plain.isolation_level is None or getattr(plain, "autocommit", None) is True:
                     raise no_transaction("execute BEGIN IMMEDIATE first")
-                driver.execute("begin immediate")
-            return [perform(work, driver)]
+                plain.execute("begin immediate")
+            return perform(work, plain)
 
-        for caller in self._callers:
-            self._check(driver := await caller.driver())
-            if isinstance(driver, HandlerConnection):
-                results = await driver.call(run)
-            elif isinstance(driver, sqlite3.Connection):
-                results = run(driver)
-            else:
-                thread = Aiosqlite(driver)
-                results = await thread.call(run, thread.plain)
-            if results:
-                return results[0]
-        raise BrokerRefused(f"using=: this connection leads to another database than SQLite {self._path}")
+        if isinstance(driver, HandlerConnection):
+            return await driver.call(run)
+        if isinstance(driver, sqlite3.Connection):
+            return run(driver)
+        if not is_aiosqlite(driver):  # SQLAlchemy's dialect for SQLite also has other drivers
+            raise _DRIVERS.refusal(self.connection, driver)
+        thread = Aiosqlite(driver)
+        return await thread.call(run, thread.plain)
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `UnitOfWork.publish`."""
@@ -103,16 +101,16 @@ class CallerTransaction(CallerUnit):
         return SqlRecords(self._queues.dialect, self._read, self._write)
 
     async def _read(self, reading: Work[T]) -> T:
-        """It takes no lock and creates no table. A file without our tables has no records."""
+        """Read without taking a lock or creating a table. A file that lacks streamfw's tables has no records."""
         try:
-            return await self._run(reading, writes=False)
+            return await self._in_our_database(partial(self._run_on, reading, False))
         except sqlite3.OperationalError as error:
             if not str(error).startswith("no such table"):
                 raise
         return _in_empty_tables(reading)
 
     async def _write(self, writing: Work[T], added_tables: bool = True) -> T:
-        """No process of the app may have run yet, so this creates missing tables."""
+        """Write, after creating the tables that are missing. They can be missing because the app has never run."""
 
         async def work(session: Session) -> T:
             try:  # a write comes first: SQLite does not wait for the lock in a transaction that has read
@@ -124,11 +122,11 @@ class CallerTransaction(CallerUnit):
             await (migrate if added_tables else check_format)(session)
             return await writing(session)
 
-        return await self._run(work)
+        return await self._in_our_database(partial(self._run_on, work, True))
 
     def blocks_others(self) -> bool:
-        """See `CallerUnit.blocks_others`. sqlite3 does not tell. So the lock is the caller's if the caller can write at
-        once, and another connection cannot."""
+        """See `CallerUnit.blocks_others`. sqlite3 does not tell who holds the write lock. The caller holds it if the
+        caller's connection can write at once and another connection cannot."""
         own = self._callers[0].plain
         if not isinstance(own, sqlite3.Connection) or not is_file(own, self._path):
             return False
@@ -141,16 +139,3 @@ class CallerTransaction(CallerUnit):
             return not _is_locked_out(own, _TAKE_LOCK)
         finally:
             own.execute(f"pragma busy_timeout = {patience}")
-
-    async def witness(self, messages: Sequence[Outgoing], emitted: bool) -> Committed:
-        """See `CallerUnit.witness`."""
-
-        async def committed(connection: Transactions) -> set[str]:
-            assert isinstance(connection, SqlConnection)
-            return await connection.stored_ids(messages[0].name) & {one.message_id for one in messages}
-
-        return committed
-
-    async def finish(self, outcome: Outcome) -> None:
-        """Never called, because the caller ends the transaction."""
-        raise BrokerError("the caller ends this transaction")

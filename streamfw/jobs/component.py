@@ -9,11 +9,11 @@ from typing import ClassVar, TypeVar, Unpack
 from weakref import WeakValueDictionary
 
 from streamfw.brokerkit.option_errors import near, no_broker
+from streamfw.brokerkit.store.callers import transaction_optional
 from streamfw.brokerkit.store.naming import APP_STORE, SET_STORE, store_named
 from streamfw.component import Component, ComponentUse
 from streamfw.contracts.store.jobs import JobStore
 from streamfw.errors import NotRunning
-from streamfw.orm.drivers import transaction_optional
 from streamfw.vocabulary.publish_options import PublishOptions
 
 from .history import Details

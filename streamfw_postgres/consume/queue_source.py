@@ -44,7 +44,7 @@ from .settling import LOCK_TIMEOUT, MessageTable
 from .shards import Shards
 from .statements import Statements
 from .ticks import Ticks
-from .transaction import HandlerTransaction
+from .transaction import HandlerTransaction, QueueFacts
 
 __all__ = ["QueueSource"]
 
@@ -72,8 +72,8 @@ class QueueSource(TableSource[PostgresDelivery]):
         self._connection, name, settings = connection, subscription.name, connection.settings
         self._history = history = history_of(subscription)
         plain = connection.statements
-        self.schema, self.history = settings.schema, history
-        self.statements = self._sql = sql = sql or (plain if history is None else Statements(settings.schema, history))
+        self._sql = sql = sql or (plain if history is None else Statements(settings.schema, history))
+        self._facts = QueueFacts(settings.schema, history, sql, self._fence)
         self._settles = SharedConnection(f"settling for {name!r}", connection.sessions, patience=LOCK_TIMEOUT)
         self._claims = connection.shared(f"claiming from {name!r}")
         self._upkeep = upkeep = connection.upkeep
@@ -308,14 +308,15 @@ class QueueSource(TableSource[PostgresDelivery]):
         """Return a publisher for one handler's transaction."""
         return self._connection.transaction_publisher()
 
-    def transaction_fence(self) -> tuple[int, ...]:
-        """Return the arguments after the tokens for `handler_ack`. They prove the ownership of an ordered queue."""
+    def _fence(self) -> tuple[int, ...]:
+        """See `QueueFacts.fence`."""
         return self._messages.member or ()
 
     def transaction(self, deliveries: Sequence[Delivery]) -> AbstractAsyncContextManager[UnitOfWork]:
         """See `Source.transaction`."""
         self._check_open()
-        return HandlerTransaction(self, cast("Sequence[PostgresDelivery]", deliveries))
+        rows = cast("Sequence[PostgresDelivery]", deliveries)
+        return HandlerTransaction(self, self._facts, self.pool, self.transaction_publisher(), rows)
 
     # ------------------------------------------------------------------ end
 

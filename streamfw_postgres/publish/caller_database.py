@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
+from streamfw.brokerkit.store.callers import may_trust
 from streamfw.errors import BrokerError
 from streamfw.util.addresses import same_broker
 from streamfw.util.cancellation import to_its_end
@@ -28,8 +29,8 @@ _accepted: set[tuple[str, bool, object]] = set()  # a broker's URL, `strict`, an
 
 
 async def in_database(candidates: Sequence[Candidate], settings: Settings, strict: bool) -> Candidate:
-    """Return the connection to the broker's database, or raise `ValueError`. If the broker cannot be asked, an only
-    candidate is trusted, unless `strict`."""
+    """Return the connection to the broker's database, or raise `ValueError`. `strict` is True if the app has other
+    brokers that a candidate could belong to. `may_trust` decides what happens if the broker is unreachable."""
     for candidate in candidates:
         if (settings.dsn, strict, candidate.place) in _accepted:
             return candidate
@@ -43,7 +44,7 @@ async def in_database(candidates: Sequence[Candidate], settings: Settings, stric
     for candidate in candidates:
         place, identity = candidate.place, await candidate.fetch(_IDENTITY, ())
         key = (settings.dsn, strict, place or identity)
-        if key in _accepted or await with_loop(_has(settings, identity, strict or len(candidates) > 1)):
+        if key in _accepted or await with_loop(_has(settings, identity, not may_trust(len(candidates), strict))):
             _accepted.add(key)
             return candidate
         names.append(repr(identity.rpartition(" ")[0]) if place is None else database_address([place[:2]], place[2]))

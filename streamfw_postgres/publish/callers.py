@@ -13,9 +13,8 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 from streamfw.brokerkit.own_tables.routes import TableRoutes
 from streamfw.brokerkit.store.caller_unit import CallerUnit, Committed
 from streamfw.contracts.store.transactions import Transactions
-from streamfw.errors import BrokerError, BrokerRefused, PublishError
+from streamfw.errors import BrokerRefused, PublishError
 from streamfw.message import Outgoing
-from streamfw.outcome import Outcome
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
@@ -43,9 +42,7 @@ class _Looking(Protocol):
 
 
 class CallerTransaction(CallerUnit):
-    """The open transaction of a connection that does not belong to streamfw. The caller commits it or rolls it back."""
-
-    publishes = True
+    """A caller's transaction in the broker's Postgres database."""
 
     def __init__(
         self,
@@ -75,8 +72,9 @@ class CallerTransaction(CallerUnit):
         return await self._chosen.execute(self._sql.insert_single, *values) != "INSERT 0 0"
 
     async def witness(self, messages: Sequence[Outgoing], emitted: bool) -> Committed:
-        """See `CallerUnit.witness`. The log has no rows to look for, so the state of the transaction decides."""
-        emitted = emitted or self._routes.table_of(messages[0].name) is not None  # nor need a table have their ids
+        """See `CallerUnit.witness`. Emitted messages have no rows, and a table of the service may have no column for
+        message ids. For both, the function asks whether the caller's transaction was committed."""
+        emitted = emitted or self._routes.table_of(messages[0].name) is not None
         transaction = await self._fetch("select pg_current_xact_id()::text", ()) if emitted else None
         ids = [one.message_id for one in messages]
 
@@ -104,7 +102,7 @@ class CallerTransaction(CallerUnit):
                 sql, settings.max_body, self._fetch, lambda name: self._fetch(sql.ensure_queue, [name])
             )
             return await store.store(messages)
-        except Exception as error:  # of the caller's driver, on whose connection no version was checked
+        except Exception as error:  # from the caller's driver; the schema's version was not checked beforehand
             if getattr(getattr(error, "orig", error), "sqlstate", None) in _OLD_SCHEMA:
                 why = (
                     f"Postgres: this message needs a newer schema {settings.schema!r}: run `streamfw postgres migrate`"
@@ -115,7 +113,3 @@ class CallerTransaction(CallerUnit):
     async def emit(self, messages: Sequence[Outgoing], group: str) -> Sequence[PublishError | None]:
         """See `UnitOfWork.emit`. Errors are raised as in `publish`."""
         return await emit(self._fetch, messages, group, self._emit_slots)
-
-    async def finish(self, outcome: Outcome) -> None:
-        """Never called, because the caller ends the transaction."""
-        raise BrokerError("the caller ends this transaction")

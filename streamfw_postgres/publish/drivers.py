@@ -8,16 +8,22 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from streamfw.brokerkit.store.callers import Caller, Drivers, callers_of, needs_transaction, no_transaction, value_of
 from streamfw.errors import Unsupported
-from streamfw.orm.drivers import Caller, callers_of, needs_transaction, no_transaction, value_of
 
 from .storing import Fetch
 
 __all__ = ["Candidate", "connections_of"]
 
 _PARAMETER = re.compile(r""""[^"]*"|'[^']*'|\$(\d+)""")  # quoted names and literals stay as they are
+_DRIVERS: Final = Drivers(
+    dialects=("asyncpg", "psycopg"),
+    accepts=lambda driver: hasattr(driver, "pgconn"),  # psycopg 3; `connections_of` has recognised asyncpg before
+    given="{driver.__name__} of {driver.__module__}",
+    libraries="asyncpg, psycopg 3 or Django with psycopg 3",
+)
 
 
 class Candidate(NamedTuple):
@@ -36,19 +42,8 @@ def connections_of(using: Any) -> list[Candidate]:
     `ValueError` without an open transaction."""
     if hasattr(using, "is_in_transaction"):  # asyncpg comes first, because a missing name is slow on its pool's proxy
         return [_of_asyncpg(using)]
-    return [_candidate(caller) for caller in callers_of(using, ("asyncpg", "psycopg"))]
-
-
-def _candidate(caller: Caller) -> Candidate:
-    if caller.bind is not None:
-        return _of_sqlalchemy(caller)
-    if hasattr(caller.plain, "pgconn"):
-        return _of_psycopg(caller.plain)
-    kind = type(caller.plain)
-    raise Unsupported(
-        f"using={kind.__name__} of {kind.__module__}: a connection of asyncpg, psycopg 3 or Django with psycopg 3, or "
-        "a session or connection of SQLAlchemy, is needed"
-    )
+    callers = callers_of(using, _DRIVERS)
+    return [_of_psycopg(one.plain) if one.bind is None else _of_sqlalchemy(one) for one in callers]
 
 
 @lru_cache(maxsize=64)

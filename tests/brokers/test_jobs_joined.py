@@ -14,9 +14,9 @@ from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool
 
 from streamfw import App, current_transaction, subscriber
+from streamfw.brokerkit.store.callers import value_of
 from streamfw.integrations.sync import SyncApp
 from streamfw.jobs import Finished
-from streamfw.orm.drivers import value_of
 from tests.unit.jobs.kit import SOON, Detailed, reaches, store_url
 
 KINDS = "sqlite", "mysql", "postgres"

@@ -8,8 +8,9 @@ from typing import NamedTuple, TypeAlias
 
 from streamfw.contracts.store.jobs import Record, Records
 from streamfw.contracts.store.transactions import Transactions, UnitOfWork
-from streamfw.errors import Unsupported
+from streamfw.errors import BrokerError, Unsupported
 from streamfw.message import Outgoing
+from streamfw.outcome import Outcome
 
 __all__ = ["CallerUnit", "ComingJob", "Committed"]
 
@@ -24,11 +25,14 @@ class ComingJob(NamedTuple):
 
 
 class CallerUnit(UnitOfWork):
-    """A transaction that the caller ends. `among_several`: the app has other brokers that it could belong to.
+    """The open transaction of a connection that does not belong to streamfw. The caller commits it or rolls it back.
 
-    `job`: what is published next. A broker that stores its record in the same statement then sets `has_record`.
+    - `among_several` is True if the app has other brokers that the connection could belong to.
+    - `job` is the job whose message is published next. A back end that stores the job's record in the same statement as
+      the message then sets `has_record`.
     """
 
+    publishes = True
     among_several = has_record = False
     job: ComingJob | None = None
 
@@ -37,11 +41,16 @@ class CallerUnit(UnitOfWork):
         raise Unsupported(f"{type(self).__name__} cannot store the records of jobs")
 
     def blocks_others(self) -> bool:
-        """Return whether it has locked the whole database, so that the app's own connection would wait for it. Only
-        for a blocking connection, in its thread."""
+        """Return whether this transaction has locked the whole database, so that the app's own connection would wait.
+        Call this only for a blocking connection, and in that connection's thread."""
         return False
+
+    async def finish(self, outcome: Outcome) -> None:
+        """Never called, because the caller ends the transaction."""
+        raise BrokerError("the caller ends this transaction")
 
     @abstractmethod
     async def witness(self, messages: Sequence[Outgoing], emitted: bool) -> Committed:
-        """Return a function that asks the broker later for the ids of those `messages` that are committed. They were
-        just published to one name. Handled ones may be left out. For `TestApp`."""
+        """Return a function with which `TestApp` can later ask the broker for the ids of those `messages` that were
+        committed. The messages have just been published, all to one name. The function may leave out messages that a
+        subscriber has handled already."""

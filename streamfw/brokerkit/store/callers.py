@@ -1,4 +1,6 @@
-"""Finds the driver's connection in what a caller passes as ``using=``.
+"""The rules for what a caller passes as ``using=``: how the driver's connection is found in it, and what is refused.
+
+A back end describes its drivers with `Drivers`, and sends its statements on the connections that `callers_of` returns.
 
 Django and SQLAlchemy are recognised by their attributes, and imported only when an object of theirs was passed.
 """
@@ -7,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from inspect import isawaitable
@@ -18,7 +20,9 @@ from streamfw.errors import BrokerRefused, Unsupported
 
 __all__ = [
     "Caller",
+    "Drivers",
     "callers_of",
+    "may_trust",
     "needs_transaction",
     "no_transaction",
     "transaction_optional",
@@ -31,8 +35,11 @@ _OPTIONAL: Final = ContextVar("streamfw_transaction_optional", default=False)
 
 @contextmanager
 def transaction_optional(using: object) -> Iterator[None]:
-    """Let ``using=`` take a connection that commits each statement. Only for reads, and for a write that is one
-    statement. Django learns of the driver's errors, because it replaces a broken connection only then."""
+    """Within this block, let ``using=`` take a connection that commits each statement. That is safe only for reads,
+    and for a write that is one statement.
+
+    The driver's errors pass through Django, because Django replaces a broken connection only after it has seen one.
+    """
     token = _OPTIONAL.set(True)
     try:
         with getattr(using, "wrap_database_errors", nullcontext()):
@@ -47,7 +54,8 @@ def needs_transaction() -> bool:
 
 
 def _connect_django(connection: Any) -> None:
-    """Connect as Django does before a query. It refuses that in an event loop, but its driver blocks ours anyway."""
+    """Connect as Django does before a query. Django refuses to connect in a running event loop, so the loop is hidden
+    meanwhile. Blocking the loop is accepted, because the statement that follows blocks it anyway."""
     loop = asyncio._get_running_loop()
     asyncio._set_running_loop(None)
     try:
@@ -57,22 +65,54 @@ def _connect_django(connection: Any) -> None:
         asyncio._set_running_loop(loop)
 
 
+class Drivers(NamedTuple):
+    """The connections in whose transactions a back end can publish.
+
+    - `dialects`: the names of SQLAlchemy's dialects or drivers that the back end can use.
+    - `accepts`: returns whether an object is a connection of one of the back end's drivers.
+
+    The other fields are parts of the error for any other object:
+
+    - `given`: a format for the name of that object. Its fields `using` and `driver` are the type of what the caller has
+      passed, and the type of the connection inside.
+    - `libraries`: the libraries that are accepted besides SQLAlchemy.
+    - `target`: the database that the connection must lead to, if the error should say so.
+    """
+
+    dialects: tuple[str, ...]
+    accepts: Callable[[object], bool]
+    given: str
+    libraries: str
+    target: str = ""
+
+    def refusal(self, using: object, driver: object) -> Unsupported:
+        """Return the error for a connection that is not accepted."""
+        given = self.given.format(using=type(using), driver=type(driver))
+        target = f"to {self.target} " if self.target else ""
+        return Unsupported(
+            f"using={given}: a connection of {self.libraries}, or a session or connection of SQLAlchemy, "
+            f"{target}is needed"
+        )
+
+
 class Caller(NamedTuple):
-    """One connection of a caller: `plain` is that of a driver, or `bind` is an engine or a connection of SQLAlchemy."""
+    """One connection of a caller. Either `plain` is the connection of a driver, or `bind` is an engine or a connection
+    of SQLAlchemy. `session` is the session of SQLAlchemy that `bind` belongs to, if the caller has passed one."""
 
     plain: Any = None
     bind: Any = None
     session: Any = None
 
     async def connection(self) -> Any:
-        """Return SQLAlchemy's connection. It begins its transaction and savepoints only now, as at any first use."""
+        """Return SQLAlchemy's connection. SQLAlchemy begins transactions and savepoints lazily, so this call may begin
+        them."""
         from .uncommitted import warn_if_closed, warn_unless_ended
 
         if self.session is not None:
             connection = await value_of(self.session.connection(bind_arguments={"bind": self.bind}))
             warn_unless_ended(getattr(self.session, "sync_session", self.session))
             return connection
-        if not self.bind.in_transaction():  # otherwise its commit would not reach the driver
+        if not self.bind.in_transaction():  # without a transaction, SQLAlchemy's commit would not reach the driver
             await value_of(self.bind.begin())
             warn_if_closed(getattr(self.bind, "sync_connection", self.bind))
         return self.bind
@@ -85,9 +125,12 @@ class Caller(NamedTuple):
         return getattr(connection, "sync_connection", connection).connection.driver_connection
 
 
-def callers_of(using: Any, dialects: Collection[str]) -> list[Caller]:
-    """Return the connection, or one for each engine of a session that has one of these `dialects`. Raises `ValueError`
-    without an open transaction, and `Unsupported` without such an engine. A back end checks the kind of `plain`."""
+def callers_of(using: Any, drivers: Drivers) -> list[Caller]:
+    """Return the connections in `using`. There is one, except that a session has one for each of its usable engines.
+
+    Raises `Unsupported` if the back end can use none of them, and `ValueError` if Django has no open transaction. For
+    the other libraries, the back end asks the driver whether a transaction is open, and raises `no_transaction`.
+    """
     if hasattr(using, "vendor"):
         if CALLERS.problem:
             raise BrokerRefused(CALLERS.problem)
@@ -96,19 +139,29 @@ def callers_of(using: Any, dialects: Collection[str]) -> list[Caller]:
                 raise no_transaction("publish inside transaction.atomic()")
             _connect_django(using)
         using.validate_no_broken_transaction()
-        return [Caller(using.connection)]
-    if hasattr(using, "get_bind"):
-        session = using() if hasattr(using, "session_factory") else using  # a scoped one, in this task
-        found = [Caller(None, bind, session) for bind in _binds_of(getattr(session, "sync_session", session))]
+        driver = using.connection
+    elif hasattr(using, "get_bind"):
+        session = (
+            using() if hasattr(using, "session_factory") else using
+        )  # a scoped session returns this task's session
+        binds = _binds_of(getattr(session, "sync_session", session))
+        return _usable([Caller(None, bind, session) for bind in binds], drivers.dialects)
     elif hasattr(using, "exec_driver_sql"):
-        found = [Caller(None, using)]
+        return _usable([Caller(None, using)], drivers.dialects)
     elif hasattr(using, "raw_connection"):
         raise Unsupported(
             f"using={type(using).__name__}: an engine has no transaction: pass a session, or the connection of "
             "`with engine.begin() as connection`"
         )
     else:
-        return [Caller(using)]
+        driver = using
+    if not drivers.accepts(driver):
+        raise drivers.refusal(using, driver)
+    return [Caller(driver)]
+
+
+def _usable(found: list[Caller], dialects: tuple[str, ...]) -> list[Caller]:
+    """Return those of SQLAlchemy's connections that have one of the `dialects`. Raises `Unsupported` if none has."""
     if not found:
         raise Unsupported("using=: this session has no engine: give it bind= or binds=, or pass one of its connections")
     if not (usable := [one for one in found if {one.bind.dialect.name, one.bind.dialect.driver} & {*dialects}]):
@@ -138,6 +191,16 @@ def warn_of_callers() -> None:
         from streamfw.brokerkit.private.sqlalchemy import BINDS
 
         BINDS.warn()
+
+
+def may_trust(connections: int, among_several: bool) -> bool:
+    """Return whether a caller's connection may be used although the broker is unreachable, and so cannot confirm that
+    the connection leads to its database.
+
+    That is allowed only if no choice depends on the answer: the caller has just one of these `connections`, and the app
+    has no other broker that the connection could belong to (`among_several`).
+    """
+    return connections == 1 and not among_several
 
 
 def no_transaction(advice: str = "begin one first") -> ValueError:

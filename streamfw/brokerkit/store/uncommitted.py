@@ -1,6 +1,6 @@
 """Warns of a session or connection of SQLAlchemy that publishes and ends without commit or rollback.
 
-Both begin a transaction by themselves, also after ``commit()``, and closing them discards that silently.
+Both begin a transaction by themselves, also after ``commit()``. Closing them silently discards that transaction.
 """
 
 from __future__ import annotations
