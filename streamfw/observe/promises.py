@@ -12,11 +12,11 @@ from typing import Final, NamedTuple
 
 from streamfw.broker import Capabilities, Subscription
 
-__all__ = ["EXCEPTIONS", "PROMISES", "Facts", "exceptions"]
+__all__ = ["EXCEPTIONS", "PROMISES", "Facts", "exceptions", "title_of"]
 
 PROMISES: Final = {
     "delivery": "at least once: a message whose handler did not finish is delivered again, also after a crash",
-    "no repeats": "no finished message is repeated when a process starts or stops in good order",
+    "no repeats": "an orderly start or stop repeats no finished message",
     "crash counts": "a crash counts as an attempt of each message that was being handled",
     "poison message": "with attempts=, a message that kills its process becomes a dead letter, and no other does",
     "many killers": "any number of messages can kill their process without harm to the others",
@@ -36,8 +36,22 @@ PROMISES: Final = {
     "requeue renews": "a requeued dead letter has no deadline, and its age starts again",
     "requests": "request() returns the handler's reply",
 }
+# Programs find the keys of PROMISES in ``App.snapshot()``, so the keys never change. People read these titles instead.
+_TITLES: Final = {
+    "many killers": "many poison messages",
+    "pause lasts": "stored pause",
+    "count lasts": "stored attempts",
+    "many restarts": "retry survives restarts",
+    "many retries": "all retries stored",
+    "requeue renews": "requeue resets expiry",
+}
 _TESTED: Final = ("memory", "sqlite", "postgres", "mysql", "kafka", "amqp", "redis")
 _ALSO: Final = {"mariadb": "mysql", "valkey": "redis", "unix": "redis", "sentinel": "redis"}
+
+
+def title_of(subject: str) -> str:
+    """Return the name under which ``streamfw check`` and the manual show a promise or another guarantee."""
+    return _TITLES.get(subject, subject)
 
 
 class Facts(NamedTuple):
@@ -300,8 +314,5 @@ def exceptions(facts: Facts) -> dict[str, str]:
     if "poison message" in found:
         found["many killers"] = "see the promise 'poison message'"
     if "pause lasts" in found:
-        return (
-            dict.fromkeys(("many restarts", "many retries"), "no pause is stored, see the promise 'pause lasts'")
-            | found
-        )
+        return dict.fromkeys(("many restarts", "many retries"), "a retry's pause is not stored") | found
     return found
