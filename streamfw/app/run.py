@@ -176,7 +176,7 @@ class AppRun:
             async with AsyncExitStack() as stack:
                 for name, broker in self._built.brokers.items():
                     what = f"broker {name!r} ({broker.describe()})"
-                    if (path := self._built.publish_paths[name]).may_be_away:
+                    if (path := self._built.publish_paths[name]).destination.may_be_away:
                         connect = partial(
                             self._connect, await stack.enter_async_context(AsyncExitStack()), name, broker
                         )

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import difflib
 import typing
 from collections.abc import Iterable
 from typing import Any
 
 from streamfw.errors import redact
+from streamfw.util.near import near
 
 __all__ = ["WrongOptions", "choices_of", "near", "no_broker", "refuse"]
 
@@ -30,15 +30,6 @@ def refuse(mistakes: Iterable[str]) -> None:
     """Raise `WrongOptions` if there are any mistakes."""
     if found := tuple(mistakes):
         raise WrongOptions(found)
-
-
-def near(word: str, words: Iterable[str]) -> str:
-    """Return ``; did you mean "x"?`` for the closest of `words`, or a list of all."""
-    words = list(words)
-    close = difflib.get_close_matches(word, words, n=1)
-    if close:
-        return f"; did you mean {close[0]!r}?"
-    return f"; known are {', '.join(words)}" if words else ""
 
 
 def no_broker(name: object) -> str:

@@ -15,7 +15,7 @@ from . import warn
 _MODULES: Final = {
     "streamfw.ending": "streamfw.util.cancellation",
     "streamfw.handler": "streamfw.vocabulary.parameters streamfw.message streamfw.vocabulary.middleware streamfw.codec "
-    "streamfw.engine.assembly.signature",
+    "streamfw.engine.assembly.signature streamfw.engine.assembly.compiled",
     "streamfw.injection": "streamfw.engine.assembly.injection",
     "streamfw.options": "streamfw.engine.assembly.declaration_checks",
     "streamfw.positions": "streamfw.brokerkit.watermark",
@@ -154,6 +154,11 @@ _NAMES: Final = {
         "streamfw.brokerkit.option_errors": "WrongOptions choices_of near refuse",
         "streamfw.config.brokers": "options_for schemes",
         "streamfw.config.reading": "read",
+    },
+    "streamfw.outbox.outbox": {"streamfw.outbox.unit": "OutboxUnit"},
+    "streamfw.publishing.path": {
+        "streamfw.engine.publishing.transmitting": "send",
+        "streamfw.vocabulary.publish_options": "outgoing",
     },
     "streamfw_postgres.consume.claiming": {"streamfw.brokerkit.leases.claims": "Claimed"},
     "streamfw_postgres.consume.host": {"streamfw.brokerkit.leases.suspects": "Neighbour"},

@@ -221,7 +221,8 @@ class SyncApp:
         built = self.app.build()
         if getattr(method, "__qualname__", "") not in ("App.publish", "Jobs.get", "Jobs.details"):
             return True
-        if not hasattr(using, "vendor") or any(path.has_middleware for path in built.publish_paths.values()):
+        has_middleware = any(path.transmitter.has_middleware for path in built.publish_paths.values())
+        if has_middleware or not hasattr(using, "vendor"):
             return True
         return any(isinstance(one, CallerTransactions) and one.needs_loop for one in built.brokers.values())
 

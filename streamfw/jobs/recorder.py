@@ -82,7 +82,7 @@ class JobRecorder:
         self._keeper, self._where, self._suspects, self._eager = keeper, using.where, suspects, eager
         self._components = [one for one in using.middleware if isinstance(one, Component)]
         subscription = using.subscription
-        self._name = job_name(subscription.name, subscription.source, keeper.sender.paths[using.broker].job_names)
+        self._name = job_name(subscription.name, subscription.source, keeper.sender.names)
         self._group = one_line(subscription.group)
         self._rows = isinstance(subscription.source, QueueTable)
         self._detailed = keeper.sender.detailed

@@ -16,16 +16,17 @@ from streamfw.brokerkit.combining import Combined
 from streamfw.brokerkit.store.caller_unit import CallerUnit, ComingJob
 from streamfw.contracts.store.few_connections import own_transaction
 from streamfw.contracts.store.jobs import JobStore, Record, Records
-from streamfw.engine.publishing.path import PublishPath
 from streamfw.errors import BrokerError, NotRunning, OutcomeUnknown, Rejected
 from streamfw.message import JOB, Outgoing, Placed
-from streamfw.outbox.outbox import Outbox, OutboxUnit
+from streamfw.outbox.outbox import Outbox
+from streamfw.outbox.unit import OutboxUnit
 from streamfw.outcome import ACK
 from streamfw.unit_of_work import CURRENT_STEPS, CURRENT_UNIT, Steps, add_step
 
 from .history import NO_RUNS
 from .keys import GONE, key_of, unique_tag
 from .ledger import Ledger
+from .path import JobPath
 
 __all__ = ["WAIT", "Sender", "add_all", "cancel_discarded", "in_groups"]
 
@@ -86,21 +87,34 @@ async def cancel_discarded(store: Callable[[], Connection], message: Outgoing, p
 
 
 class Sender:
-    """Implements `JobPublishing`. `keep`: seconds. `atomic`: the brokers whose messages can be a part of a transaction
-    of `store`, each with its outbox. `twin`: another name of the store. `detailed`: see `history`."""
+    """Keeps the records of an app's jobs in step with their messages.
+
+    - `store`: the name of the broker that has the records. `twin`: a second name of the same database, if there is one.
+    - `keep`: the seconds for which the record of a finished job stays.
+    - `names`: the names whose messages are jobs.
+    - `paths`: the ways to the app's brokers. They need this object too, so the build fills the mapping afterwards.
+    - `atomic`: the brokers whose messages can be a part of a transaction of the store, each with its outbox if the
+      messages pass one.
+    - `broker_of`: takes the broker and the name of a publish, and returns the broker that really gets the message.
+      That is the store if the name belongs to a table there.
+    - `detailed`: the records also keep the input and the runs of each job. See `history`.
+    """
 
     def __init__(
         self,
         store: str,
         twin: str | None,
         keep: float,
-        paths: Mapping[str, PublishPath],
+        names: frozenset[str],
+        paths: Mapping[str, JobPath],
         atomic: Mapping[str, Outbox | None],
+        broker_of: Callable[[str, str], str],
         detailed: bool = False,
     ) -> None:
         self.detailed = detailed
         self.store, self._twin, self.paths, self.atomic = store, twin, paths, atomic
-        self.broker_of: Callable[[str, str], str] = lambda broker, name: broker  # a name may lead into the store
+        self.names = names
+        self.broker_of = broker_of
         self.keep, self.keep_open = keep, keep + WAIT
         self._connection: Connection | None = None
 
@@ -137,7 +151,7 @@ class Sender:
         path = self.paths[self.store]
         return self.joined(path, path.caller_transaction(using))
 
-    def joined(self, path: PublishPath | None = None, using: UnitOfWork | None = None) -> Records | None:
+    def joined(self, path: JobPath | None = None, using: UnitOfWork | None = None) -> Records | None:
         """Return the records in the caller's transaction, or in the handler's if it is one of the store."""
         if path is None or using is None:
             unit = CURRENT_UNIT.get(None)
@@ -149,7 +163,7 @@ class Sender:
         return self._with_details(caller.jobs()) if isinstance(caller, CallerUnit) else self.records(self.connection)
 
     @asynccontextmanager
-    async def transaction(self, path: PublishPath, using: UnitOfWork | None = None) -> AsyncIterator[Records]:
+    async def transaction(self, path: JobPath, using: UnitOfWork | None = None) -> AsyncIterator[Records]:
         """Yield records that are committed together with what is published meanwhile."""
         if (records := self.joined(path, using)) is not None:
             yield records
@@ -169,11 +183,11 @@ class Sender:
             steps.committed = committed
             await steps.run()
 
-    def address(self, path: PublishPath) -> str:
+    def address(self, path: JobPath) -> str:
         """Return the scope of a broker's unique keys. Apps with different brokers may share the store."""
-        return "" if path.origin is None or path.broker in (self.store, self._twin) else path.origin.target
+        return "" if path.broker in (self.store, self._twin) else path.origin.target
 
-    def waiting(self, path: PublishPath, message: Outgoing) -> Record:
+    def waiting(self, path: JobPath, message: Outgoing) -> Record:
         """Return the first record of a message."""
         tag = None if message.unique is None else unique_tag(self.address(path), message.name, message.unique.key)
         return self.first_record(message, tag, self.keep_open + message.delay)
@@ -185,13 +199,13 @@ class Sender:
             record.history, record.input = NO_RUNS, bytes(message.body)
         return record
 
-    def expect(self, path: PublishPath, message: Outgoing) -> None:
-        """See `JobPublishing.expect`."""
+    def expect(self, path: JobPath, message: Outgoing) -> None:
+        """Offer the record of a message to the caller's transaction, which may store both in one statement."""
         if self.detailed and isinstance(message.using, CallerUnit) and path.broker in (self.store, self._twin):
             message.using.job = ComingJob(message, partial(self.waiting, path))
 
-    async def published(self, path: PublishPath, messages: Sequence[Outgoing]) -> None:
-        """See `JobPublishing.published`."""
+    async def published(self, path: JobPath, messages: Sequence[Outgoing]) -> None:
+        """Add the records of messages that the broker has accepted."""
         first = messages[0]
         if self.detailed and isinstance(first.using, CallerUnit) and first.using.has_record:
             return None
@@ -204,8 +218,8 @@ class Sender:
             why = f"the message is published, but its record may be missing until it is handled: {error}"
             raise OutcomeUnknown(why, name=first.name, message_id=first.message_id) from error
 
-    async def send_unique(self, path: PublishPath, message: Outgoing) -> None:
-        """See `JobPublishing.send_unique`."""
+    async def send_unique(self, path: JobPath, message: Outgoing) -> None:
+        """Send a unique message and add its record. If the message replaces another, cancel the job of that one."""
         unique, message.headers = message.unique, message.headers.merged({JOB: "1"})
         assert unique is not None
         if unique.if_waiting != "replace":
@@ -236,14 +250,19 @@ class Sender:
             ) from error
 
     async def forwarded(self, message: Outgoing, placed: Placed) -> None:
-        """See `JobPublishing.forwarded`."""
+        """Cancel the job whose unique message the broker has discarded when a relay forwarded `message`. The discarded
+        message is either `message` itself, or the one that it replaces.
+
+        If the broker has kept the message of a cancelled job instead, clear `Unique.placed`. The caller then sends
+        `message` again, as a replacement.
+        """
         if placed.how != "kept" or placed.message_id == message.message_id:
             await cancel_discarded(lambda: self.connection, message, placed)
         elif not await _must_replace(self.ledger.records, message, placed):
             await self._end(message.name, message.message_id)  # which also knows `keep`
 
-    async def removed(self, path: PublishPath, name: str, message_id: str | None, unique_key: str | None) -> None:
-        """See `JobPublishing.removed`."""
+    async def removed(self, path: JobPath, name: str, message_id: str | None, unique_key: str | None) -> None:
+        """Cancel the job of a message that `App.cancel` has removed."""
         if message_id is not None:
             return await self._end(name, message_id)
         for address in (self.address(path), *(path.waiting.aliases if path.waiting else ())):

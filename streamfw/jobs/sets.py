@@ -26,17 +26,17 @@ from streamfw.broker import UnitOfWork
 from streamfw.brokerkit.store.naming import SET_STORE
 from streamfw.codec import JsonCodec
 from streamfw.contracts.store.jobs import OPEN, Record, Records
-from streamfw.engine.publishing.path import PublishPath
 from streamfw.errors import NotRunning, Rejected, Unsupported
 from streamfw.message import CONTENT_TYPE, DUE, EXPIRES, Headers, Outgoing, new_message_id
-from streamfw.outbox.outbox import OutboxUnit
 from streamfw.outbox.ownership import Origin
+from streamfw.outbox.unit import OutboxUnit
 from streamfw.unit_of_work import CURRENT_UNIT
 from streamfw.vocabulary.publish_options import PublishOptions
 from streamfw.vocabulary.sizes import check_sizes
 
 from .holding import sealed
 from .keys import FINALS, SET, THEN, claim_key, sets_tag
+from .path import JobPath
 from .sending import Sender, add_all
 
 __all__ = ["Sets"]
@@ -76,7 +76,7 @@ class Sets:
         self.unrecorded: set[str] = set()
         self._warned: set[str] = set()
 
-    def _path(self, broker: str) -> PublishPath:
+    def _path(self, broker: str) -> JobPath:
         if broker not in self._sender.paths:
             raise NotRunning(f"a set needs the broker {broker!r}; known are {', '.join(self._sender.paths)}")
         if broker not in self._sender.atomic:
@@ -108,7 +108,7 @@ class Sets:
             options["message_id"] = f"{key}.{place}"
             if key_of is not None:
                 options["key"] = key_of(payload)
-            messages.append(path.prepared(name, payload, options, unit))
+            messages.append(path.one_of_many(name, payload, options, unit))
         try:
             plan = _Then(then, broker, len(messages), msgspec.Raw(JsonCodec().encode([value])[1:-1]))
         except Exception as error:
@@ -144,7 +144,7 @@ class Sets:
                     raise refusal
         return key
 
-    async def _announce(self, records: Records, path: PublishPath, message: Outgoing, using: UnitOfWork | None) -> None:
+    async def _announce(self, records: Records, path: JobPath, message: Outgoing, using: UnitOfWork | None) -> None:
         message.using = using
         final = self._sender.waiting(path, message)
         if records.seals:
@@ -187,12 +187,7 @@ class Sets:
             marks = "".join(["+" if states.get(f"{key}.{place}") == "done" else "-" for place in range(plan.size)])
             # Apps with different brokers may share the store. So the message takes the way of the members.
             path, outbox = self._path(plan.broker), sender.atomic[plan.broker]
-            if (
-                plan.relayed != (outbox is not None)
-                and plan.origin
-                and path.origin
-                and plan.origin.app != path.origin.app
-            ):
+            if plan.relayed != (outbox is not None) and plan.origin and plan.origin.app != path.origin.app:
                 return
             async with sender.transaction(path) as records:
                 if await self._seal(records, record):

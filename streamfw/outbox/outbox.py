@@ -23,6 +23,7 @@ import msgspec
 from streamfw.broker import Broker
 from streamfw.brokerkit.store.naming import APP_STORE
 from streamfw.contracts.store.outbox import OutboxSources
+from streamfw.deprecated.imports import keep_names
 from streamfw.errors import PublishError, Rejected
 from streamfw.message import DUE, NO_HEADERS, TOMBSTONE, Headers, Message, Outgoing, Unique, with_due
 from streamfw.outcome import Backoff
@@ -224,3 +225,6 @@ def restored(row: Message | Outgoing) -> Outgoing:
         unique=options.unique and Unique(options.unique[0], "replace" if options.unique[1] else "keep"),
         is_reply=options.reply,
     )
+
+
+keep_names(__name__)

@@ -4,13 +4,8 @@ from __future__ import annotations
 
 from typing import Any, TypedDict, Unpack
 
-from streamfw.brokerkit.option_errors import near
 from streamfw.codec import Codec
-from streamfw.errors import (
-    CodecUnavailable,
-    Rejected,
-    Unavailable,
-)
+from streamfw.errors import CodecUnavailable, PublishError, Rejected, Unavailable
 from streamfw.message import (
     CONTENT_TYPE,
     CORRELATION_ID,
@@ -22,10 +17,11 @@ from streamfw.message import (
     new_message_id,
     with_due,
 )
+from streamfw.util.near import near
 
 from .sizes import LONGEST, check_sizes
 
-__all__ = ["PublishOptions", "encoded", "outgoing"]
+__all__ = ["PublishOptions", "encoding_error", "outgoing"]
 
 
 class PublishOptions(TypedDict, total=False):
@@ -61,7 +57,10 @@ def outgoing(codec: Codec, name: str, payload: object, **options: Unpack[Publish
         raise ValueError(_no_name(name, payload))
     if options:
         _check(options)
-    body = encoded(codec, name, payload, identity)
+    try:
+        body = codec.encode(payload)
+    except Exception as error:
+        raise encoding_error(error, name, identity) from error
     given = options.get("headers")
     headers = NO_HEADERS if given is None else Headers(given)
     known = (
@@ -96,14 +95,11 @@ def _no_name(name: object, payload: object) -> str:
     return text
 
 
-def encoded(codec: Codec, name: str, payload: object, identity: str) -> bytes:
-    """Return the body of a payload. Raises `Rejected`, or `Unavailable` if the codec is."""
-    try:
-        return codec.encode(payload)
-    except CodecUnavailable as error:
-        raise Unavailable(f"the codec is unavailable: {error}", name=name, message_id=identity) from error
-    except Exception as error:  # a custom codec may raise anything
-        raise Rejected(f"the payload cannot be encoded: {error}", name=name, message_id=identity) from error
+def encoding_error(error: Exception, name: str, message_id: str) -> PublishError:
+    """Return the error of a publish whose codec has raised `error`. A custom codec may raise any exception."""
+    if isinstance(error, CodecUnavailable):
+        return Unavailable(f"the codec is unavailable: {error}", name=name, message_id=message_id)
+    return Rejected(f"the payload cannot be encoded: {error}", name=name, message_id=message_id)
 
 
 def _check(options: PublishOptions) -> None:

@@ -62,9 +62,10 @@ class TableRoutes:
         self._patterns = {name: table for name, table in self.given.items() if not set(name).isdisjoint("*?[")}
         self._exact = {name: table for name, table in self.given.items() if name not in self._patterns}
         self._subscribed: dict[tuple[str, str], Reader] = {}
+        self.has_tables = bool(self.given)  # an attribute, so that a publish can read it without a call
 
     def __bool__(self) -> bool:
-        return bool(self._exact or self._patterns)
+        return self.has_tables
 
     def table_of(self, name: str) -> QueueTable | None:
         """Return the table for messages to `name`. None: the broker's standard table."""
@@ -87,6 +88,7 @@ class TableRoutes:
         if table.status is None:
             merged = msgspec.structs.replace(merged, status=known.status, status_pending=known.status_pending)
         self._exact[table.name] = merged
+        self.has_tables = True
         return None
 
     def note(self, subscription: Subscription) -> None:

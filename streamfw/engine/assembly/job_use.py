@@ -11,6 +11,7 @@ from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.codec.type_hints import unmarked
 from streamfw.component import Component, ComponentUse
 from streamfw.contracts.store.jobs import JobStore
+from streamfw.engine.publishing.forwarding import EndDiscarded
 from streamfw.engine.publishing.path import PublishPath
 from streamfw.jobs import Finished, Jobs
 from streamfw.jobs.keeper import Keeper
@@ -18,8 +19,8 @@ from streamfw.jobs.recorder import job_name
 from streamfw.jobs.sending import Sender, cancel_discarded
 from streamfw.vocabulary.declaration import Declaration
 
+from .compiled import Compiled
 from .outbox_use import OutboxUse
-from .signature import Compiled
 from .store_use import StoreUse
 from .unit_types import class_of
 
@@ -43,10 +44,12 @@ class JobUse:
         store: StoreUse,
         outbox: OutboxUse,
         connection: Callable[[str], Connection],
+        broker_of: Callable[[str, str], str],
     ) -> None:
-        for name, path in paths.items():
+        self.foreign_jobs: dict[str, EndDiscarded] = {}  # by broker; see `Forwarder`
+        for name in brokers:
             if (used := outbox.of(name)) and used.store in brokers and brokers[used.store].offers(JobStore):
-                path.foreign_jobs = partial(cancel_discarded, partial(connection, used.store))
+                self.foreign_jobs[name] = partial(cancel_discarded, partial(connection, used.store))
         self._given, self._app = [one for one in components if isinstance(one, Jobs)], app
         self.keeper: Keeper | None = None
         self._groups = defaultdict[str, list[str]](list)  # by name
@@ -56,10 +59,9 @@ class JobUse:
         relayed = {name: used for name in brokers if (used := outbox.of(name)) and used.store == jobs.store}
         twin = store.twin if jobs.store == store.name else None
         atomic = {**relayed, jobs.store: None}
-        self.keeper = Keeper(Sender(jobs.store, twin, jobs.keep.total_seconds(), paths, atomic, jobs.detailed))
+        keep, names = jobs.keep.total_seconds(), frozenset(jobs.names)
+        self.keeper = Keeper(Sender(jobs.store, twin, keep, names, paths, atomic, broker_of, jobs.detailed))
         jobs.attach(self.keeper)
-        for path in paths.values():
-            path.job_names, path.jobs = frozenset(jobs.names), self.keeper.sender
 
     def _name(self, d: Declaration) -> str:
         return job_name(d.name, d.source, self._jobs.names)

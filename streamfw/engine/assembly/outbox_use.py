@@ -8,22 +8,25 @@ import msgspec
 
 from streamfw.broker import Broker, UnitOfWork
 from streamfw.brokerkit.option_errors import near, no_broker
+from streamfw.brokerkit.own_tables.routes import TableRoutes
 from streamfw.brokerkit.store.caller_unit import CallerUnit
 from streamfw.brokerkit.store.naming import APP_STORE, SET_STORE, store_named
 from streamfw.component import Component
 from streamfw.contracts.store.relays import RelayStore
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.store.transactions import CallerTransactions, Transactions
-from streamfw.engine.publishing.path import PublishPath
+from streamfw.contracts.unique import UniqueMessages
+from streamfw.engine.publishing.destination import Destination
 from streamfw.errors import Unsupported
 from streamfw.orm.current import OfHandler
 from streamfw.outbox.leftovers import Leftovers
-from streamfw.outbox.outbox import Outbox, OutboxUnit, common_source, queue_of, slot_options
+from streamfw.outbox.outbox import Outbox, common_source, queue_of, slot_options
 from streamfw.outbox.ownership import Origin, alias_mistakes, spelt, target_of
 from streamfw.outbox.relay import Relay
 from streamfw.outbox.sharing import queue_to
 from streamfw.outbox.store import OutboxSlots
 from streamfw.outbox.tracked import Tracked
+from streamfw.outbox.unit import OutboxUnit
 from streamfw.outbox.waiting import Waiting
 from streamfw.vocabulary.declaration import Declaration
 
@@ -54,23 +57,37 @@ class OutboxUse:
         self._origins: dict[str, Origin] = {}
         self._waiting: dict[str, Waiting] = {}
 
-    def attach(self, app: AppDeclaration, declared: Sequence[Declaration], paths: Mapping[str, PublishPath]) -> None:
-        """Tell the parts that store messages which app and brokers they work for."""
+    def destinations(self, app: AppDeclaration, declared: Sequence[Declaration]) -> dict[str, Destination]:
+        """Return how messages are published on each broker. Also tell each `Tracked` which app it works for."""
         outbox, app_name = self._outbox or Outbox(), app.settings.name
         stores = set() if self._outbox is None else {outbox.store}
         trackers = [one for one in components_among(app.publish_middleware) if isinstance(one, Tracked)]
         for tracked in trackers:
             tracked.attach(app_name, stores, self._waiting)
+        found: dict[str, Destination] = {}
         for name, broker in self.brokers.items():
             given = name in app.brokers or name in app.settings.brokers
             used = (given and outbox.relay) or any(one.broker == name for one in declared)
             target = target_of(broker, app_name) if used or broker.url != "memory://" else ""
-            paths[name].origin = self._origins[name] = Origin(app_name, target, outbox.group, outbox.relay)
-            paths[name].may_be_away |= bool(trackers) and name not in {*stores, *(one.store for one in trackers)}
+            self._origins[name] = Origin(app_name, target, outbox.group, outbox.relay)
+            waiting = None
             if self._store.name is not None and self.of(name) is not None and not any(self.mistakes()):
-                paths[name].waiting = self._waiting[name] = self._waiting_for(name, outbox)
-        if self._takes_over and not any(self.mistakes()):
-            paths["default"].waiting = msgspec.structs.replace(self._waiting_for("default", outbox), takes_new=False)
+                waiting = self._waiting[name] = self._waiting_for(name, outbox)
+            if name == "default" and self._takes_over and not any(self.mistakes()):
+                waiting = msgspec.structs.replace(self._waiting_for(name, outbox), takes_new=False)
+            routes = routes_of(broker)
+            found[name] = Destination(
+                broker=name,
+                capabilities=broker.capabilities,
+                has_unique=broker.offers(UniqueMessages),
+                routes=TableRoutes() if routes is None else routes,
+                strict_names=app.settings.strict_names,
+                outbox=self.of(name),
+                origin=self._origins[name],
+                waiting=waiting,
+                tracked=bool(trackers) and name not in {*stores, *(one.store for one in trackers)},
+            )
+        return found
 
     def components(self) -> list[Component]:
         """Return what reports faults that no relay sees: messages for a former default broker, and lacking slots."""

@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from streamfw.broker import Connection, Delivery, Subscription
-from streamfw.engine.publishing.path import send
 from streamfw.engine.publishing.publisher import Publisher
+from streamfw.engine.publishing.transmitting import send
 from streamfw.errors import Rejected, TooLarge
 from streamfw.message import LEFT_OUT, Outgoing, dead_letter_headers, lightened
 from streamfw.outcome import DeadLetter, is_outcome
@@ -28,8 +28,10 @@ def publishing(call: Call, publisher: Publisher[Any]) -> Call:
         result = await call(message)
         if result is not None and not is_outcome(result):
             try:
-                if message.key is not None and (path := publisher._bound()).routes is not None:
-                    await publisher.publish(result, key=path.inherited_key(publisher.name, result, message.key))
+                if message.key is not None and (path := publisher._bound()).routes.has_tables:
+                    await publisher.publish(
+                        result, key=path.preparer.inherited_key(publisher.name, result, message.key)
+                    )
                 else:
                     await publisher.publish(result, key=message.key)
             except Rejected as error:

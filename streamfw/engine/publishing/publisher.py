@@ -9,8 +9,9 @@ from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.deprecated.members import renamed_argument
 from streamfw.errors import NotRunning, PublishError
 from streamfw.message import IfWaiting, Placed
+from streamfw.vocabulary.publish_options import PublishOptions
 
-from .path import PublishOptions, PublishPath
+from .path import PublishPath
 
 __all__ = ["Publisher"]
 

@@ -15,8 +15,7 @@ from .publisher import Publisher
 
 if TYPE_CHECKING:
     from streamfw.message import IfWaiting, Placed
-
-    from .path import PublishOptions
+    from streamfw.vocabulary.publish_options import PublishOptions
 
 __all__ = ["SyncPublisher", "of_this_thread", "read_here"]
 

@@ -244,7 +244,7 @@ def test_nothing_is_there_without_one() -> None:
     (built,) = (app := App(ship)).build().subscribers
     assert built.make_plan(built.source).call is built.compiled.call
     outlet = app.build().publish_paths["default"]
-    assert outlet.send == outlet._send
+    assert outlet.send == outlet.transmitter._send
 
 
 # -- OpenTelemetry

@@ -9,7 +9,7 @@ import pytest
 
 from streamfw import App, subscriber
 from streamfw.brokerkit.signal import Signal
-from streamfw.engine.publishing import path as outlet_module
+from streamfw.engine.publishing import transmitting
 from streamfw.engine.runtime.reachability import FORGET, PATIENCE, Reachability
 from streamfw.errors import Blocked, PublishError, Rejected, SettleBlocked, SettleError, Unavailable
 from streamfw.memory.broker import MemoryBroker, MemoryConnection
@@ -85,7 +85,7 @@ def test_the_end_of_an_outage_needs_no_publish_to_show_in_health(error, is_over)
 
 
 async def test_a_subscriber_is_back_with_the_first_other_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("streamfw.engine.runtime.pump.backoff", lambda attempt: 60.0)
+    monkeypatch.setattr("streamfw.engine.runtime.reopener.backoff", lambda attempt: 60.0)
     shared = Reachability()
     one, two = FakeSource(prepared(3)), FakeSource(prepared(3))
     one.fail_fetch(away())
@@ -125,8 +125,8 @@ async def test_a_blocked_settlement_is_tried_again_and_holds_up_nobody(monkeypat
 
 
 async def test_what_waits_to_be_published_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outlet_module, "FEW", 3)
-    monkeypatch.setattr(outlet_module, "WAITING_BYTES", 2)
+    monkeypatch.setattr(transmitting, "FEW", 3)
+    monkeypatch.setattr(transmitting, "WAITING_BYTES", 2)
     gate = asyncio.Event()
     publish = MemoryConnection.publish
 

@@ -1,0 +1,47 @@
+"""Cancels or reschedules a message that still waits, in the app's store or in the broker."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from streamfw.broker import Connection
+from streamfw.brokerkit.store.naming import SET_STORE
+from streamfw.contracts.unique import UniqueMessages
+from streamfw.errors import Unsupported
+
+from .destination import Destination
+from .targets import Targets
+
+__all__ = ["change_waiting"]
+
+
+async def change_waiting(
+    destination: Destination,
+    targets: Targets,
+    name: str,
+    delay: float | None,
+    message_id: str | None,
+    unique_key: str | None,
+) -> bool:
+    """Give a message that waits at `name` a new `delay`, or cancel the message if `delay` is None. Return whether the
+    message was found. Either `message_id` or `unique_key` names the message."""
+    if (message_id is None) == (unique_key is None):
+        raise ValueError("which message? Give message_id= or unique_key=")
+    if destination.routes and (table := destination.routes.table_of(name)) is not None:
+        raise Unsupported(f"the messages of {name!r} are rows of table {table.table!r}: change them with SQL")
+
+    def change_on(connection: Connection) -> Callable[..., Awaitable[bool]]:
+        messages = UniqueMessages.of(connection)
+        return messages.cancel if delay is None else partial(messages.reschedule, delay=delay)
+
+    waiting = destination.waiting
+    if waiting is None and not destination.has_unique:
+        await targets.connected()  # if the app does not run, that is the more useful error
+        raise Unsupported(f"broker {destination.broker!r} cannot cancel or reschedule its messages{SET_STORE}")
+    found = False
+    if waiting is not None:
+        found = await waiting.change(change_on(targets.connection(waiting.store)), name, message_id, unique_key)
+    if destination.has_unique:
+        found |= await change_on(await targets.connected())(name, message_id=message_id, unique_key=unique_key)
+    return found

@@ -1,0 +1,44 @@
+"""The facts about one broker of an app that decide how a message is published there."""
+
+from __future__ import annotations
+
+import msgspec
+
+from streamfw.broker import Capabilities
+from streamfw.brokerkit.own_tables.routes import TableRoutes
+from streamfw.outbox.outbox import Outbox
+from streamfw.outbox.ownership import Origin
+from streamfw.outbox.waiting import Waiting
+
+__all__ = ["Destination"]
+
+
+class Destination(msgspec.Struct, frozen=True, kw_only=True):
+    """One broker of an app, as its publishers see it.
+
+    - `broker`: the name of the broker in the app.
+    - `has_unique`: the broker itself keeps unique messages, and can cancel and reschedule messages.
+    - `routes`: the names whose messages become rows of the service's own tables. The broker owns this object, and the
+      build may add tables to it later. It is empty for a broker that cannot have tables.
+    - `strict_names`: a message to a name without subscribers is refused, even if the broker would keep it.
+    - `outbox`: stores the messages that are published in a transaction of the outbox's database.
+    - `origin`: is stored with each message of the outbox, so that a relay can tell the app and the broker that the
+      message belongs to.
+    - `waiting`: keeps delayed and unique messages in the app's store.
+    - `tracked`: the publish middleware `Tracked` keeps a copy of each message in another broker.
+    """
+
+    broker: str
+    capabilities: Capabilities
+    has_unique: bool
+    routes: TableRoutes
+    strict_names: bool
+    outbox: Outbox | None
+    origin: Origin
+    waiting: Waiting | None
+    tracked: bool
+
+    @property
+    def may_be_away(self) -> bool:
+        """Whether a store takes all messages for the broker, so that the app can start while the broker is away."""
+        return self.tracked or (self.outbox is not None and self.outbox.always)

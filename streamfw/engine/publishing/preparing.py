@@ -1,0 +1,93 @@
+"""Turns a payload and its options into a message, and refuses a message that the broker can never take."""
+
+from __future__ import annotations
+
+from streamfw.broker import UnitOfWork
+from streamfw.brokerkit.own_tables.options import needs_column
+from streamfw.brokerkit.own_tables.publishing import ROWS, check_message, fields_of, rejected
+from streamfw.brokerkit.store.naming import SET_STORE
+from streamfw.codec import Codec
+from streamfw.errors import Rejected, TooLarge
+from streamfw.message import CONTENT_TYPE, NO_HEADERS, TOMBSTONE, Headers, Outgoing, new_message_id
+from streamfw.vocabulary.publish_options import PublishOptions, encoding_error, outgoing
+from streamfw.vocabulary.sizes import LONGEST
+
+from .destination import Destination
+
+__all__ = ["Preparer"]
+
+
+class Preparer:
+    """Makes every message that an app publishes on one broker. It does no I/O."""
+
+    def __init__(self, destination: Destination, codec: Codec) -> None:
+        self._destination = destination
+        self._routes = destination.routes
+        self._codec = codec
+        self._headers = NO_HEADERS if codec.content_type is None else Headers({CONTENT_TYPE: codec.content_type})
+
+    def message(self, name: str, payload: object, options: PublishOptions) -> Outgoing:
+        """Encode one message. Raises `PublishError` if the payload cannot be encoded, and `ValueError` or `TypeError`
+        for malformed options."""
+        if self._routes.has_tables and isinstance(name, str) and (table := self._routes.table_of(name)) is not None:
+            # Without a column for the payload, the payload's fields are the columns. They are JSON with any codec.
+            message = outgoing(self._codec if table.payload else ROWS, name, payload, **options)
+            if table.message_id is None and options.get("message_id"):
+                raise rejected(table, message, needs_column("message_id=", "message_id", "text"))
+            return message
+        key = options["key"] if "key" in options else None  # noqa: SIM401 - `get` costs a call
+        is_plain = not options or (type(key) is str and len(options) == 1 and not key[LONGEST:])
+        if not is_plain or type(name) is not str or not name or name[LONGEST:]:
+            return outgoing(self._codec, name, payload, **options)
+        # Most messages have at most a key. This gives them the result of `outgoing` with fewer calls.
+        identity = new_message_id()
+        try:
+            body = self._codec.encode(payload)
+        except Exception as error:
+            raise encoding_error(error, name, identity) from error
+        return Outgoing(name=name, body=body, message_id=identity, key=key, headers=self._headers)
+
+    def one_of_many(self, name: str, payload: object, options: PublishOptions, using: UnitOfWork | None) -> Outgoing:
+        """Return an encoded and checked message for `Transmitter.send_all`, which may hand it straight to the broker.
+        `using` is the caller's transaction. Raises what `message` and `check` raise."""
+        message = self.message(name, payload, options)
+        self.check(message)
+        message.using = using
+        message.kept = not self._destination.strict_names
+        return message
+
+    def check(self, message: Outgoing) -> None:
+        """Raise `Rejected` for a message that the broker can never take."""
+        destination = self._destination
+        capabilities, broker = destination.capabilities, f"broker {destination.broker!r}"
+        why, kind = "", Rejected
+        if self._routes.has_tables and (table := self._routes.table_of(message.name)) is not None:
+            check_message(table, message)
+        if message.priority and not capabilities.priorities:
+            option = capabilities.priorities_option
+            how = "" if option is None else f"; its option {option}= (brokers.{destination.broker}.{option}) gives them"
+            why = f"priority={message.priority}: {broker} has no priorities{how}"
+        elif message.delay and capabilities.delay is None and destination.waiting is None:
+            why = f"delay={message.delay:g}: {broker} has no delayed publishing{SET_STORE}"
+        elif message.unique is not None and not destination.has_unique and destination.waiting is None:
+            why = f"unique_key={message.unique.key!r}: {broker} has no unique messages{SET_STORE}"
+        elif message.body is TOMBSTONE:
+            if not capabilities.tombstones:
+                why = f"a tombstone: {broker} keeps no keys that it could delete"
+        elif capabilities.max_body is not None and len(message.body) > capabilities.max_body:
+            why, kind = f"{len(message.body)} bytes; {broker} takes at most {capabilities.max_body}", TooLarge
+        if why:
+            raise kind(why, name=message.name, message_id=message.message_id)
+
+    def inherited_key(self, name: str, result: object, key: str) -> str | None:
+        """Return the key with which a handler's `result` is published to `name`. `key` is that of the handled message.
+
+        The result inherits that key, unless it becomes a row of a table that has no column for keys, or unless the
+        result fills that column itself.
+        """
+        table = self._routes.table_of(name)
+        if table is None or (table.key and table.payload):
+            return key
+        if table.key and fields_of(table, outgoing(ROWS, name, result)).get(table.key) is None:
+            return key
+        return None

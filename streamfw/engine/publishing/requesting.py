@@ -1,0 +1,72 @@
+"""Publishes requests and replies. `replies` explains how a reply finds its request."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar, Unpack
+
+from streamfw.broker import REPLY_PREFIX
+from streamfw.codec import Codec, decoded
+from streamfw.engine.runtime.reachability import Reachability
+from streamfw.errors import CodecUnavailable, DecodeError
+from streamfw.message import Headers
+from streamfw.vocabulary.middleware import NextPublish
+from streamfw.vocabulary.publish_options import PublishOptions
+
+from .preparing import Preparer
+from .replies import ReplyInbox
+from .targets import Targets
+
+__all__ = ["Requester"]
+
+R = TypeVar("R")
+
+
+class Requester:
+    """Publishes the requests and replies of one broker. `inbox` returns the broker's inbox while the app runs."""
+
+    def __init__(
+        self,
+        preparer: Preparer,
+        targets: Targets,
+        reachability: Reachability,
+        send: NextPublish,
+        codec: Codec,
+        inbox: Callable[[], ReplyInbox],
+    ) -> None:
+        self._preparer = preparer
+        self._targets = targets
+        self._reachability = reachability
+        self._send = send
+        self._codec = codec
+        self._inbox = inbox
+        self._decoders: dict[object, Callable[[bytes], Any]] = {}
+
+    async def request(
+        self, name: str, payload: object, reply: type[R], timeout: float, **options: Unpack[PublishOptions]
+    ) -> R:
+        """Publish, and wait at most `timeout` seconds for the reply. Raises `ReplyTimeout`, `PublishError`,
+        `Unsupported`, or `DecodeError` if the reply has another type than `reply`."""
+        if self._reachability.arrival is not None:  # waiting for a broker that is away counts towards the timeout
+            timeout -= await self._reachability.arrival.wait(timeout)
+        await self._targets.connected(wait=False)
+        decode = self._decoders.get(reply)
+        if decode is None:
+            decode = self._decoders[reply] = self._codec.decoder(reply)
+        message = self._preparer.message(name, payload, options)
+        message.at_once = True  # in a transaction, the request would not leave until its caller has stopped waiting
+        answer = await self._inbox().ask(self._send, message, timeout, f"the request to {name!r}")
+        try:
+            value: R = decoded(decode, answer.body)
+        except CodecUnavailable:
+            raise
+        except Exception as error:
+            raise DecodeError(f"the reply to the request to {name!r} cannot be decoded: {error}"[:1024]) from error
+        return value
+
+    async def reply(self, address: str, value: object, headers: Headers) -> None:
+        """Send a reply to `address`. If the address is an inbox that is gone, the broker does not keep the reply."""
+        message = self._preparer.message(address, value, {"headers": headers})
+        message.kept = not address.startswith(REPLY_PREFIX)
+        message.is_reply = True
+        await self._send(message)

@@ -1,0 +1,105 @@
+"""Chooses what takes a message: a transaction, the outbox, or the connection to the broker."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+
+from streamfw.broker import Connection, UnitOfWork
+from streamfw.engine.runtime.reachability import Reachability
+from streamfw.errors import BrokerUnavailable, PublishError, Rejected, Unavailable
+from streamfw.message import Outgoing
+from streamfw.outbox.unit import OutboxUnit
+from streamfw.unit_of_work import CURRENT_UNIT
+
+from .destination import Destination
+
+__all__ = ["AwaitedConnection", "Targets"]
+
+
+class AwaitedConnection:
+    """Publishes on a broker that may not be connected yet. It first awaits the connection from `connected`. If the
+    broker is still away, the answer for each message is `Unavailable`."""
+
+    def __init__(self, connected: Callable[[], Awaitable[Connection]]) -> None:
+        self._connected = connected
+
+    async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
+        """See `Connection.publish`."""
+        try:
+            connection = await self._connected()
+        except BrokerUnavailable as away:
+            return [Unavailable(str(away), name=one.name, message_id=one.message_id) for one in messages]
+        return await connection.publish(messages)
+
+
+class Targets:
+    """Finds the target of each message for one broker. A target is an object whose `publish` takes the message.
+
+    - `connection`: returns the open connection of any broker of the app, by its name.
+    - `joins_handlers`: whether the transaction of a handler can take messages for this broker at all.
+    """
+
+    def __init__(
+        self, destination: Destination, connection: Callable[[str], Connection], reachability: Reachability
+    ) -> None:
+        self._destination = destination
+        self._reachability = reachability
+        self.connection = connection
+        self.joins_handlers = destination.capabilities.publishing_transactions or destination.outbox is not None
+
+    def target_of(self, message: Outgoing) -> Connection | UnitOfWork | AwaitedConnection:
+        """Return the first of these targets that applies to the message:
+
+        1. the caller's transaction, given with ``using=``;
+        2. the handler's transaction, if it is one of this broker;
+        3. the outbox, within the handler's transaction if that is one of the outbox's database;
+        4. the connection to the broker.
+        """
+        if message.using is not None:
+            caller: UnitOfWork = message.using
+            return caller
+        to = self._destination
+        connection = self._connection_if_any()
+        unit = CURRENT_UNIT.get(None) if self.joins_handlers and not message.at_once else None
+        if unit is not None and connection is not None and unit.belongs_to(connection):
+            if (message.delay and to.capabilities.delay is None) or (message.unique and not to.has_unique):
+                why = f"it would wait in the store, outside of the transaction of broker {to.broker!r}"
+                raise Rejected(f"{why}: write transactional=True", name=message.name, message_id=message.message_id)
+            return unit
+        waits = to.waiting is not None and to.waiting.takes(message)
+        if to.outbox is not None and (waits or not message.at_once):
+            store = self.connection(to.outbox.store)
+            if unit is not None and unit.belongs_to(store):
+                return OutboxUnit(to.outbox, unit, to.broker, to.origin, to.waiting)
+            if (waits and not self._broker_decides(message)) or (to.outbox.always and message.unique is None):
+                return OutboxUnit(to.outbox, store, to.broker, to.origin, to.waiting)
+        if connection is None or self._reachability.arrival is not None:
+            return AwaitedConnection(self.connected)
+        return connection
+
+    def _broker_decides(self, message: Outgoing) -> bool:
+        """Return whether a unique message goes straight to the broker although the app has a store.
+
+        If a message has no delay, only the broker knows whether an equal message still waits in its queue. But a
+        message that replaces another, or that has a window, must be compared with the messages in the store.
+        """
+        unique = message.unique
+        if unique is None or message.delay or not self._destination.has_unique:
+            return False
+        return unique.if_waiting != "replace" and not unique.window
+
+    def _connection_if_any(self) -> Connection | None:
+        try:
+            return self.connection(self._destination.broker)
+        except BrokerUnavailable:
+            return None
+
+    async def connected(self, wait: bool = True) -> Connection:
+        """Return the connection to the broker. Raises `BrokerUnavailable` if the broker has been away since the app
+        started. With `wait`, such a broker first gets some time to arrive."""
+        if wait and self._reachability.arrival is not None:
+            await self._reachability.arrival.wait()
+        connection = self.connection(self._destination.broker)
+        if self._reachability.arrival is not None:
+            raise self._reachability.arrival.error()
+        return connection

@@ -1,0 +1,17 @@
+"""Proposes the right name for a misspelt one."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Iterable
+
+__all__ = ["near"]
+
+
+def near(word: str, words: Iterable[str]) -> str:
+    """Return ``; did you mean "x"?`` for the closest of `words`, or a list of all."""
+    words = list(words)
+    close = difflib.get_close_matches(word, words, n=1)
+    if close:
+        return f"; did you mean {close[0]!r}?"
+    return f"; known are {', '.join(words)}" if words else ""
