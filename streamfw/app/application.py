@@ -5,13 +5,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import os
 import sys
-import threading
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from types import EllipsisType
@@ -24,15 +22,12 @@ from streamfw.brokerkit.option_errors import no_broker
 from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.codec import Codec, JsonCodec
 from streamfw.component import Component
-from streamfw.config.reading import read
 from streamfw.config.settings import Settings
 from streamfw.contracts.store.schedules import ScheduleStore
 from streamfw.deprecated.members import released_app
 from streamfw.engine.assembly.brokers import origins_of
-from streamfw.engine.assembly.builder import Builder
 from streamfw.engine.assembly.built import AppDeclaration, Built
-from streamfw.engine.assembly.placement import offload_mistakes
-from streamfw.engine.publishing.path import PublishOptions, PublishPath
+from streamfw.engine.publishing.path import PublishPath
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.engine.publishing.replies import ReplyInbox
 from streamfw.engine.publishing.unawaited import log_unawaited_publishes
@@ -49,16 +44,21 @@ from streamfw.observe.tracing import Observation, Tracer
 from streamfw.outbox.outbox import Outbox
 from streamfw.util.functions import location_of, name_of
 from streamfw.util.locks import SetupLock
-from streamfw.vocabulary.declaration import Declaration, SubscriberOptions, declarations, subscriber
+from streamfw.vocabulary.declaration import SubscriberOptions, subscriber
 from streamfw.vocabulary.lifespan import Lifespan, lifespan_mistakes, open_lifespan, state_type
 from streamfw.vocabulary.middleware import Middleware, PublishMiddleware
+from streamfw.vocabulary.publish_options import PublishOptions
 from streamfw.vocabulary.router import Router
 
-from .forgotten import Handlers, second_copy
+from .arguments import Arguments
+from .building import build_app
+from .forgotten import Handlers
 from .forwarding import forwarded
 from .groups import Group, create_groups
+from .process import refuse_in_a_child, run_as_main
 from .run import AppRun, subscribers_named
 from .sandbox import Seam, current_sandbox
+from .second_copy import imported_twice, main_module_of_copy, second_copy
 from .snapshot import snapshot_of
 from .table_search import tables_in_store
 
@@ -133,8 +133,9 @@ class App:
         self._handlers: list[Callable[..., Any] | Router] = list(subscribers)
         self._given_handlers = Handlers(self._handlers, getattr(sys, "_getframe")(1))  # noqa: B009
         log_unawaited_publishes()
-        self._name, self._config = name, config
+        self._config = config
         options = {
+            "name": name,
             "store": store,
             "drain_timeout": drain_timeout,
             "threads": threads,
@@ -142,44 +143,27 @@ class App:
             "stall_timeout": stall_timeout,
             "strict_names": strict_names,
         }
-        self._given: dict[str, Any] = {option: value for option, value in options.items() if value is not None}
+        overrides: dict[str, object] = {option: value for option, value in options.items() if value is not None}
         if watchdog is not ...:
-            self._given["watchdog"] = watchdog
-        self._mistakes: list[tuple[str, str]] = list(offload_mistakes(self._given))
-        given: object = brokers or {}
-        if not isinstance(given, Mapping):
-            self._mistakes.append(("brokers", f'names and their URLs, {{"default": ..}}, not {type(given).__name__}'))
-            given = {}
-        if name == "":
-            self._mistakes.append(("name", "the name of an app is not empty"))
-        self._brokers: dict[str, str | Broker] = dict(given)
-        if broker is not None:
-            if "default" in self._brokers:
-                self._mistakes.append(("broker", "is the broker 'default', which brokers= names too"))
-            self._brokers["default"] = broker
-        self._origins: dict[str, str] = {}  # of the brokers that `use` has set
+            overrides["watchdog"] = watchdog
+        self._arguments = arguments = Arguments(overrides, broker, brokers, publishers, components)
+        self._brokers = arguments.brokers
+        self._origins: dict[str, str] = {}  # for each broker that `use` has set: where its URL comes from
         self._lifespan, self._middleware = lifespan, middleware
-        self._publish_middleware, self._publishers = publish_middleware, self._listed("publishers", publishers)
+        self._publish_middleware, self._publishers = publish_middleware, arguments.publishers
         self._codec: Codec = codec if codec is not None else JsonCodec()
-        self._observation, self._components = Observation(tracer, durations), self._listed("components", components)
+        self._observation, self._components = Observation(tracer, durations), arguments.components
         self._outbox = Outbox(outbox) if isinstance(outbox, str) else outbox
         self._built: Built | None = None
         self._settings: Settings | None = None
         self._current: AppRun | None = None
-        self._lock = SetupLock()  # for the three above: threads may make their first calls at once
+        self._lock = SetupLock()  # guards the three attributes above, because threads may make first calls at once
         self._tables_in_store = frozenset[str]()
-        self._process = 0  # the one that has begun `_current`
-        self._outdated = False  # the app was changed while it runs
+        self._process = 0  # the id of the process that has started `_current`
+        self._outdated = False  # the app was changed during the current run
         self._on_connect: Callable[[str, Connection], None] | None = None  # for tests, which record what is published
         self._borrowed: Mapping[str, Connection] = {}  # for tests, in which apps publish on the connections of another
         self._changes, self._under_tests, self._overrides = 0, under_django_tests(), Seam.overrides
-
-    def _listed(self, option: str, values: Iterable[R]) -> list[R]:
-        given: object = values
-        if isinstance(given, Iterable) and not isinstance(given, str):
-            return list(values)
-        self._mistakes.append((option, f"a list is needed, not {type(given).__name__}: write {option}=[..]"))
-        return []
 
     # -- declaring
 
@@ -217,7 +201,8 @@ class App:
             self._changed()
 
     def _changed(self) -> None:
-        """Have the app built again, but not before the end of a run, whose publishes need its build."""
+        """Discard the build, so that the next use builds the app again. A running app keeps its build until the run
+        ends, because its publishes need it."""
         with self._lock.here():
             self._changes += 1
             self._outdated = self._current is not None
@@ -225,7 +210,7 @@ class App:
                 self._built, self._tables_in_store = None, frozenset()
 
     def _refresh(self) -> None:
-        """Have the app built again if Django's tests have begun or ended, or have changed the settings."""
+        """Discard the build if Django's tests have begun or ended, or if a test has changed the settings."""
         under_tests = under_django_tests()
         if under_tests is self._under_tests and self._overrides == Seam.overrides:
             return
@@ -255,11 +240,7 @@ class App:
         self._refresh()
         with self._lock.here():
             if self._settings is None:
-                settings, errors = read(self._config)
-                if self._name is not None:
-                    settings.name = self._name
-                for option, value in self._given.items():
-                    setattr(settings, option, value)
+                settings, errors = self._arguments.read_settings(self._config)
                 if errors:
                     return settings, errors
                 self._settings = settings
@@ -281,7 +262,8 @@ class App:
         return built
 
     def _rebuild(self) -> None:
-        """Leave the build and the run that came from the parent process. Other threads never see the app unbuilt."""
+        """Replace the build, and forget the run, that this process has inherited from its parent. Both happen in one
+        step, so that no other thread sees the app without a build."""
         with self._lock.here():
             self._built, self._current, self._outdated = self._new_build(), None, False
 
@@ -295,7 +277,8 @@ class App:
             unserved = [one for one in mistakes.exceptions if "TestApp(" in str(one)]
             if not stand_ins or len(unserved) < len(mistakes.exceptions):
                 raise
-        # The handlers are sound, but only a test app can serve them in memory.
+        # Django's tests have replaced some brokers by memory. The only mistakes are handlers that need more than such
+        # a replacement offers outside a test app. So the app is built without handlers, and can still publish.
         built = self._build_with(msgspec.structs.replace(settings, only=[]), errors, {**self._brokers, **stand_ins})
         built.warnings.append(f"under Django's tests, no handler of this app runs outside a test app: {unserved[0]}")
         return built
@@ -320,45 +303,8 @@ class App:
             inbox=self._inbox,
             tables_in_store=self._tables_in_store,
         )
-        builder = Builder(declaration, errors)
-        try:
-            return self._built_by(builder)
-        except ExceptionGroup:
-            if in_doubt := builder.tables_in_doubt():  # the default broker cannot serve them, so the store may
-                declaration.tables_in_store |= in_doubt
-                with suppress(ExceptionGroup):
-                    return self._built_by(Builder(declaration, errors))
-            raise
-
-    def _built_by(self, builder: Builder) -> Built:
-        for where, mistake in (*self._mistakes, *lifespan_mistakes(self._lifespan)):
-            builder.wrong(where, mistake)
-        return builder.build(self._declarations(builder), self._publishers)
-
-    def _declarations(self, builder: Builder) -> list[Declaration]:
-        found: list[Declaration] = []
-        seen: list[object] = []
-        for handler in self._handlers:
-            if isinstance(handler, Router):
-                found.extend(handler.declarations())
-                continue
-            given: object = handler
-            if isinstance(given, list | tuple):
-                builder.wrong("subscribers", "are given one by one, App(ship, bill), or with a star: App(*handlers)")
-                continue
-            name = getattr(handler, "__qualname__", repr(handler))
-            if handler in seen:
-                builder.wrong(name, "is given twice")
-                continue
-            seen.append(handler)
-            marked = declarations(handler)
-            if not marked:
-                place = location_of(handler) if callable(handler) else ""
-                builder.wrong(name, "is not marked with @subscriber, so nobody knows what it handles", place)
-            # Use the given object, because it may be a decorated function or a method, and not the marked function
-            # itself.
-            found.extend(msgspec.structs.replace(one, handler=handler) for one in marked)
-        return found
+        mistakes = [*self._arguments.mistakes, *lifespan_mistakes(self._lifespan)]
+        return build_app(declaration, self._handlers, self._publishers, errors, mistakes)
 
     def likely_mistakes(self, *, whole_process: bool = True) -> list[tuple[int, str]]:
         """Return what is probably wrong although the app can run, each with a log level. It is logged at the start.
@@ -366,7 +312,7 @@ class App:
         found = [(logging.WARNING, text) for text in self.build().warnings]
         target, copy = second_copy(self) or ("", None)
         if isinstance(copy, App) and (lost := self._given_handlers.only_in(copy._given_handlers)):
-            text = f"{', '.join(lost)}: added to another app, so never run. {_imported_twice(target)}"
+            text = f"{', '.join(lost)}: added to another app, so never run. {imported_twice(target)}"
             found.append((logging.WARNING, text))
         if self._on_connect is None:  # a test may leave handlers out
             found += self._given_handlers.forgotten(whole_process)
@@ -495,13 +441,14 @@ class App:
             yield connection
 
     def _publish_path(self, broker: str, name: str = "", options: PublishOptions | None = None) -> PublishPath:
-        """Return the way of messages to `name` on `broker`. It may lead into a table of the store."""
+        """Return the path for messages to `name` on `broker`. If `name` belongs to a table in the app's store, that is
+        the path of the store."""
         built = self._built
         if self._current is None or Seam.noticed or Seam.hosts:
             joins = options is not None and options.get("using") is not None
             if (sandbox := current_sandbox()) is not None and (path := sandbox.path_for(self, broker, name, joins)):
                 return path
-            if options is not None and "using" in options:  # works without a running app
+            if options is not None and "using" in options:  # a publish in the caller's transaction needs no running app
                 built = self.build()
         if built is not None and built.tables.moved and isinstance(name, str):
             broker = built.tables.broker_of(broker, name)
@@ -518,9 +465,8 @@ class App:
 
     def _connection(self, name: str) -> Connection:
         if self._current is None:
-            for main in list(vars(sys.modules["__main__"]).values()):
-                if type(main) is type(self) and (found := second_copy(main)) and found[1] is self:
-                    raise NotRunning(f"this app does not run. {_imported_twice(found[0])}")
+            if (target := main_module_of_copy(self)) is not None:
+                raise NotRunning(f"this app does not run. {imported_twice(target)}")
             raise NotRunning(f"broker {name!r} is not connected: publish inside app.running(), or in a handler")
         return self._current.connection(name)
 
@@ -544,7 +490,8 @@ class App:
         return await create_groups(self._with_tables_in_store(await tables_in_store(self.build())), {})
 
     def _with_tables_in_store(self, found: set[str]) -> Built:
-        """Return the build in which these tables, which were in doubt, are in the store."""
+        """Return a build that reads and writes the tables `found` in the store. The first build could not know which
+        database has them."""
         built = self.build()
         if not found:
             return built
@@ -568,8 +515,8 @@ class App:
         A drain waits for handlers in threads, however long they take. With `ends_process`, as in `run`, it ends the
         process 5 s after its deadline instead, with exit code 1.
         """
-        if blocking.PARENT is None:  # a handler in a child may start an app to publish
-            self._not_in_a_child()
+        if blocking.PARENT is None:  # a handler that runs in a child process may start an app to publish
+            refuse_in_a_child()
         if (sandbox := current_sandbox()) is not None:
             await sandbox.before_run(self)
         with self._lock.here():
@@ -598,14 +545,6 @@ class App:
                 self._current = None
                 if self._outdated:
                     self._changed()
-
-    @staticmethod
-    def _not_in_a_child() -> None:
-        if blocking.IN_CHILD:
-            raise RuntimeError(
-                "a process for handlers has imported this module, and that has run the app: what runs it belongs under "
-                "`if __name__ == '__main__':`"
-            )
 
     async def seek(self, subscriber: str | Callable[..., Any], to: Position) -> None:
         """Continue a running subscriber at another position of its log. `subscriber` is the handler or its name.
@@ -684,23 +623,4 @@ class App:
         `wait`: seconds to wait at start for an unreachable server (default: from the configuration, otherwise
         unlimited).
         """
-        from .process import run, warn_if_imported
-
-        self._not_in_a_child()
-        if asyncio._get_running_loop() is not None or threading.current_thread() is not threading.main_thread():
-            raise RuntimeError(
-                "app.run() starts its own event loop and takes the signals: call it in the main thread, outside of "
-                "`async def` and without `await`. Elsewhere write `async with app.running(): await "
-                "asyncio.Event().wait()`"
-            )
-        warn_if_imported(sys._getframe(1))
-        code = run(self, wait)
-        if code:
-            sys.exit(code)
-
-
-def _imported_twice(target: str) -> str:
-    return (
-        f"The main module is imported again as {target.partition(':')[0]!r}, which creates a second copy of the app: "
-        f"start it with `streamfw run {target}`, or call app.run() in another module that imports the app"
-    )
+        run_as_main(self, wait, sys._getframe(1))

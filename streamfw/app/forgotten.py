@@ -18,7 +18,7 @@ from streamfw.util.functions import location_of, name_of
 from streamfw.vocabulary.declaration import MARKED, declarations
 from streamfw.vocabulary.router import Router
 
-__all__ = ["Handlers", "second_copy"]
+__all__ = ["Handlers"]
 
 Handler = Callable[..., Any]
 _of_apps: WeakSet[Handlers] = WeakSet()
@@ -57,18 +57,6 @@ class Handlers:
         """Return the names of the handlers that `copy` has and these lack."""
         own = _by_place(self._given)
         return [_named(one) for place, one in _by_place(copy._given).items() if place not in own]
-
-
-def second_copy(app: object) -> tuple[str, object] | None:
-    """If the main module was imported again under its name, return ``module:name`` and the copy of `app` there."""
-    main = sys.modules["__main__"]
-    file = os.path.realpath(getattr(main, "__file__", None) or os.devnull)
-    names = [name for name, value in list(vars(main).items()) if value is app]
-    for module_name, module in list(sys.modules.items()) if names else ():
-        found = vars(module) if type(module) is type(sys) else {}  # a lazy module would be loaded
-        if found.get(names[0], app) is not app and os.path.realpath(found.get("__file__") or "") == file:
-            return f"{module_name}:{names[0]}", found[names[0]]
-    return None
 
 
 def _by_place(values: Iterable[Any], given: bool = True) -> dict[str, Handler]:

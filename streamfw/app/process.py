@@ -17,23 +17,36 @@ import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from types import FrameType
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
+from streamfw.config.settings import Settings
+from streamfw.engine.runtime.offload import dispatch
 from streamfw.engine.runtime.offload.dispatch import end_the_process
 from streamfw.errors import BrokerError, ConfigError, StreamError
+from streamfw.observe.http.reports import ServedApp
 
 from .deadline import Deadline
 from .signals import Signals
 
-if TYPE_CHECKING:
-    from streamfw.app import App
-
-__all__ = ["Once", "Tie", "run", "warn_if_imported"]
+__all__ = ["Once", "Tie", "refuse_in_a_child", "run", "run_as_main"]
 
 logger = logging.getLogger("streamfw")
 SAME = 0.2  # seconds within which a repeated signal is the same request
+
+
+class RunnableApp(ServedApp, Protocol):
+    """The parts of an `App` that a process needs to run it."""
+
+    @property
+    def settings(self) -> Settings: ...
+
+    def configure_logging(self, *, process: bool = False) -> None: ...
+
+    def build(self) -> object: ...
+
+    def running(self, *, ends_process: bool = False) -> AbstractAsyncContextManager[object]: ...
 
 
 class Tie(Protocol):
@@ -50,7 +63,32 @@ class Tie(Protocol):
         """The app has drained or failed. The process is about to end."""
 
 
-def warn_if_imported(caller: FrameType) -> None:
+def refuse_in_a_child() -> None:
+    """Raise `RuntimeError` in a child process for handlers. Such a process imports the program's main module again,
+    and that import must not run the app."""
+    if dispatch.IN_CHILD:
+        raise RuntimeError(
+            "a process for handlers has imported this module, and that has run the app: what runs it belongs under "
+            "`if __name__ == '__main__':`"
+        )
+
+
+def run_as_main(app: RunnableApp, wait: float | None, caller: FrameType) -> None:
+    """See `App.run`. `caller` is the frame that has called that method."""
+    refuse_in_a_child()
+    if asyncio._get_running_loop() is not None or threading.current_thread() is not threading.main_thread():
+        raise RuntimeError(
+            "app.run() starts its own event loop and takes the signals: call it in the main thread, outside of "
+            "`async def` and without `await`. Elsewhere write `async with app.running(): await "
+            "asyncio.Event().wait()`"
+        )
+    _warn_if_imported(caller)
+    code = run(app, wait)
+    if code:
+        sys.exit(code)
+
+
+def _warn_if_imported(caller: FrameType) -> None:
     """Warn if `App.run` is called by an import. A command such as ``streamfw check`` would then handle messages."""
     module = caller.f_globals.get("__name__", "__main__")
     if caller.f_code.co_name == "<module>" and module != "__main__":
@@ -58,7 +96,7 @@ def warn_if_imported(caller: FrameType) -> None:
         logger.warning("importing %r calls app.run(), so the import lasts until the app ends: %s", module, advice)
 
 
-def run(app: App, wait: float | None = None, tie: Tie | None = None, http: str | None = None) -> int:
+def run(app: RunnableApp, wait: float | None = None, tie: Tie | None = None, http: str | None = None) -> int:
     """Run `app` until a signal. Return the exit code: 0 after a drain, 1 after a failure. Without a `tie`, a second
     SIGTERM or SIGINT ends the process at once, with 130. `wait` and `http` override the settings."""
     app.configure_logging(process=tie is not None)
@@ -119,7 +157,7 @@ class Once:
 
 
 @asynccontextmanager
-async def _serving(app: App, tie: Tie | None) -> AsyncIterator[None]:
+async def _serving(app: RunnableApp, tie: Tie | None) -> AsyncIterator[None]:
     """Serve health and metrics if the settings say so. A supervisor does it for its workers."""
     settings = app.settings
     if settings.http is None or tie is not None:
@@ -131,7 +169,7 @@ async def _serving(app: App, tie: Tie | None) -> AsyncIterator[None]:
         yield
 
 
-async def _main(app: App, tie: Tie | None, deadline: Deadline) -> int:
+async def _main(app: RunnableApp, tie: Tie | None, deadline: Deadline) -> int:
     stopped = asyncio.Event()
     loop = deadline.loop = asyncio.get_running_loop()
     main = asyncio.current_task()

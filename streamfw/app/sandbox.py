@@ -4,38 +4,37 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from pkgutil import resolve_name
-from typing import TYPE_CHECKING, ClassVar, Protocol
+from typing import ClassVar, Protocol, TypeVar
 
+from streamfw.broker import Broker
 from streamfw.brokerkit.private.django import under_django_tests
-
-if TYPE_CHECKING:
-    from streamfw.broker import Broker
-    from streamfw.engine.publishing.path import PublishPath
-
-    from .application import App
+from streamfw.engine.publishing.path import PublishPath
 
 __all__ = ["Sandbox", "Seam", "current_sandbox"]
 
+A = TypeVar("A")
+
 
 class Sandbox(Protocol):
-    """Decides where an app's messages go while tests run."""
+    """Decides where an app's messages go while tests run. Each method gets the `App` that asks."""
 
-    def stand_ins(self, app: App) -> Mapping[str, Broker]:
-        """Return memory, by name, for the brokers that `app` must not reach."""
+    def stand_ins(self, app: object) -> Mapping[str, Broker]:
+        """Return a broker in memory for each broker that `app` must not reach, by name."""
 
-    def path_for(self, app: App, broker: str, name: str, joins: bool) -> PublishPath | None:
-        """Return the way of a publish, or None for the app's own. `joins`: it is in the caller's transaction."""
+    def path_for(self, app: object, broker: str, name: str, joins: bool) -> PublishPath | None:
+        """Return the path that a publish must take, or None if the app's own path is right. `joins` says that the
+        publish is a part of the caller's transaction."""
 
-    def copy_for(self, app: App, publishes_only: bool) -> App | None:
-        """Return the running app that takes blocking calls in the place of `app`, or None. `publishes_only`: the caller
-        would not start the subscribers of `app`."""
+    def copy_for(self, app: A, publishes_only: bool) -> A | None:
+        """Return a running copy of `app` that takes its blocking calls, or None if `app` takes them itself.
+        `publishes_only` says that the caller would not start the subscribers of `app`."""
 
-    async def before_run(self, app: App) -> None:
-        """End the copies of `app`, which use its components."""
+    async def before_run(self, app: object) -> None:
+        """End the copies of `app` before `app` starts, because they use the same components."""
 
 
 class Seam:
-    """What a publish can look at without a call.
+    """The state of the sandbox, as attributes that a publish can read without the cost of a call.
 
     - `hosts`: the number of test apps that take the publishes of other apps.
     - `noticed`: the last answer of `under_django_tests`.

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack
+from typing import Any, ParamSpec, Protocol, TypeVar, Unpack
 
+from streamfw.app import App
 from streamfw.engine.publishing.sync_publisher import read_here
 from streamfw.engine.runtime.offload import dispatch
 from streamfw.jobs import Job, Jobs
@@ -15,18 +16,24 @@ from streamfw.vocabulary.publish_options import PublishOptions
 
 from .own_locks import locking_connection, sqlite_transactions
 
-if TYPE_CHECKING:
-    from .sync import SyncApp
-
 __all__ = ["SyncJobs"]
 
+P = ParamSpec("P")
 T = TypeVar("T")
+
+
+class BlockingApp(Protocol):
+    """The parts of a `SyncApp` that `SyncJobs` uses."""
+
+    app: App
+
+    def call(self, method: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs) -> T: ...
 
 
 class SyncJobs:
     """The methods of `Jobs`, for views, threads and child processes."""
 
-    def __init__(self, jobs: Jobs, app: SyncApp) -> None:
+    def __init__(self, jobs: Jobs, app: BlockingApp) -> None:
         self._jobs, self._app = jobs, app
 
     def _call(self, method: Callable[..., Coroutine[Any, Any, T]], id: str, using: object) -> T:

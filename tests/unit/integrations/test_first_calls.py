@@ -13,7 +13,7 @@ from contextlib import closing
 import pytest
 
 from streamfw import App, every, message
-from streamfw.app import application
+from streamfw.app import application, arguments
 from streamfw.engine.assembly.builder import Builder
 from streamfw.errors import NotRunning
 from streamfw.integrations.sync import SyncApp
@@ -100,7 +100,7 @@ def test_first_calls_with_and_without_using_build_once(first, tmp_path, monkeypa
 
 
 def test_settings_are_read_once(events, monkeypatch):
-    one, other = Gate(monkeypatch, application, "read").race(*[lambda: events.app.settings] * 2)
+    one, other = Gate(monkeypatch, arguments, "read").race(*[lambda: events.app.settings] * 2)
     assert one is other
 
 

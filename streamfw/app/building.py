@@ -1,0 +1,74 @@
+"""Collects the declarations of the handlers and routers that an app was given, and runs the builder on them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+
+from streamfw.engine.assembly.builder import Builder
+from streamfw.engine.assembly.built import AppDeclaration, Built
+from streamfw.engine.publishing.publisher import Publisher
+from streamfw.errors import ConfigError
+from streamfw.util.functions import location_of
+from streamfw.vocabulary.declaration import Declaration, declarations
+from streamfw.vocabulary.router import Router
+
+__all__ = ["build_app"]
+
+
+def build_app(
+    app: AppDeclaration,
+    handlers: Sequence[Callable[..., Any] | Router],
+    publishers: Sequence[Publisher[Any]],
+    errors: Sequence[ConfigError],
+    mistakes: Sequence[tuple[str, str]],
+) -> Built:
+    """Build an app, or raise one `ExceptionGroup` with everything that is wrong. The group includes the `errors` of
+    the configuration, and the `mistakes` in the app's arguments, each of which is an argument's name and a text."""
+
+    def build_with(builder: Builder) -> Built:
+        for argument, mistake in mistakes:
+            builder.wrong(argument, mistake)
+        return builder.build(_declarations(handlers, builder), publishers)
+
+    builder = Builder(app, errors)
+    try:
+        return build_with(builder)
+    except ExceptionGroup:
+        # Some tables may be in the default broker's database or in the store. The first attempt has assumed the
+        # default broker. If the app is sound with those tables in the store, then they are there.
+        if in_doubt := builder.tables_in_doubt():
+            app.tables_in_store |= in_doubt
+            with suppress(ExceptionGroup):
+                return build_with(Builder(app, errors))
+        raise
+
+
+def _declarations(handlers: Sequence[Callable[..., Any] | Router], builder: Builder) -> list[Declaration]:
+    """Return the declarations of all handlers. Report to `builder` each object that is not a marked handler."""
+    found: list[Declaration] = []
+    seen: list[object] = []
+    for handler in handlers:
+        if isinstance(handler, Router):
+            found.extend(handler.declarations())
+            continue
+        given: object = handler
+        if isinstance(given, list | tuple):
+            builder.wrong("subscribers", "are given one by one, App(ship, bill), or with a star: App(*handlers)")
+            continue
+        name = getattr(handler, "__qualname__", repr(handler))
+        if handler in seen:
+            builder.wrong(name, "is given twice")
+            continue
+        seen.append(handler)
+        marked = declarations(handler)
+        if not marked:
+            place = location_of(handler) if callable(handler) else ""
+            builder.wrong(name, "is not marked with @subscriber, so nobody knows what it handles", place)
+        # The app must call the object that it was given. That may be a bound method, or a decorator's wrapper around
+        # the function that @subscriber has marked.
+        found.extend(msgspec.structs.replace(one, handler=handler) for one in marked)
+    return found
