@@ -13,7 +13,7 @@ from streamfw.config.settings import Settings
 from streamfw.errors import ConfigError, StreamError
 from streamfw.util.django_setup import has_django_application
 
-__all__ = ["make_brokers", "memory_warning", "origins_of", "warning_once"]
+__all__ = ["make_brokers", "memory_warning", "origins_of", "system_of", "warning_once"]
 
 logger = logging.getLogger("streamfw")
 
@@ -37,6 +37,11 @@ def make_brokers(settings: Settings, given: Mapping[str, str | Broker], errors: 
 def origins_of(settings: Settings, given: Mapping[str, str]) -> dict[str, str]:
     """Return where the URL of each broker comes from. The default broker is missing if nothing names it."""
     return {name: getattr(table, "origin", "the settings") for name, table in settings.brokers.items()} | dict(given)
+
+
+def system_of(broker: Broker) -> str:
+    """Return the kind of a broker for traces and metrics: the scheme of its URL."""
+    return broker.describe().partition(":")[0]
 
 
 def memory_warning(configured: Mapping[str, str]) -> str:

@@ -26,7 +26,7 @@ from streamfw.util.functions import name_of
 from streamfw.vocabulary.declaration import Declaration, PublishTarget
 from streamfw.vocabulary.middleware import Middleware, PublishMiddleware
 
-from .signature import Compiled
+from .compiled import Compiled
 from .table_homes import TableHomes
 
 __all__ = ["AppDeclaration", "Built", "BuiltSubscriber", "LeftOut", "subscriptions_at"]

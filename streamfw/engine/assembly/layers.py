@@ -24,8 +24,8 @@ from streamfw.vocabulary.declaration import Batch, Declaration
 from streamfw.vocabulary.middleware import Call, Middleware, compose, compose_batch
 
 from .built import AppDeclaration
+from .compiled import Compiled
 from .components import handler_layers, telling
-from .signature import Compiled
 from .transactions import TransactionUse, with_middleware
 from .wrappers import in_a_task, putting_aside
 

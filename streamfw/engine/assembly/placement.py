@@ -13,24 +13,22 @@ import inspect
 import pickle
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.brokerkit.store.host import HOST
+from streamfw.codec import Codec
+from streamfw.config.settings import Settings
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.engine.publishing.sync_publisher import SyncPublisher
+from streamfw.engine.runtime.offload.dispatch import Offload
 from streamfw.engine.runtime.offload.target import Target
 from streamfw.message import Message
 from streamfw.orm.base import on_loan
 from streamfw.util.functions import Place, is_async, place_of
+from streamfw.vocabulary.declaration import Declaration
 
-if TYPE_CHECKING:
-    from streamfw.codec import Codec
-    from streamfw.config.settings import Settings
-    from streamfw.engine.runtime.offload.dispatch import Offload
-    from streamfw.vocabulary.declaration import Declaration
-
-    from .signature import Compiled
+from .compiled import Compiled
 
 __all__ = [
     "actual_place",

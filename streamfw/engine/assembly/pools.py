@@ -11,7 +11,7 @@ from streamfw.contracts.store.sql import SqlStore
 from streamfw.util.functions import place_of
 from streamfw.vocabulary.declaration import Declaration
 
-from .signature import Compiled
+from .compiled import Compiled
 from .store_use import StoreUse
 from .transactions import store_of
 

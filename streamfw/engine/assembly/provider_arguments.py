@@ -1,16 +1,16 @@
-"""Fills the parameters of providers like those of a handler. It translates the markers of FastAPI and FastStream."""
+"""Fills the parameters of providers like those of a handler, and translates the markers of FastAPI and FastStream."""
 
 from __future__ import annotations
 
 import logging
 import re
 import typing
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial
 from inspect import Parameter
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 from streamfw.brokerkit.private.others import FAST_DEPENDS
 from streamfw.codec.type_hints import unmarked, without_none
@@ -19,72 +19,100 @@ from streamfw.message import Message
 from streamfw.vocabulary.parameters import Header
 
 from .faststream_markers import faststream_mistake, reads_context
+from .parameter_reader import BODY, ParameterReader
 from .providers import Fresh, Provider, dependency_in, marker_in
 from .unit_types import class_of, session_base
 
-if TYPE_CHECKING:
-    from .signature import _CallBuilder
-
-__all__ = ["with_providers"]
+__all__ = ["Providers", "read_providers"]
 
 _OF_HTTP = ("starlette.", "fastapi.")
 _OF_QUERIES = (str, int, float, bool)
 
 
-def with_providers(build: _CallBuilder, dependencies: object) -> None:
-    """Add what the providers ask for to the call, and set `build.provided`."""
-    if build.place == "process":
-        return build.error("Depends: providers stay in the app's own process; let the handler call them itself")
+class Providers(NamedTuple):
+    """The providers of one handler. `call` runs them and then the handler, and is None if there are none.
+
+    `context_mistakes` are the errors for uses of FastStream's ``Context(..)``. They apply only if the providers are
+    called, so the caller decides whether to report them.
+    """
+
+    call: Callable[..., Any] | None = None
+    context_mistakes: Sequence[str] = ()
+
+
+def read_providers(reader: ParameterReader, dependencies: object) -> Providers:
+    """Add what the providers ask for to the arguments in `reader`, which also gets the mistakes.
+
+    `dependencies` is the subscriber's option: providers whose values no parameter takes.
+    """
+    if reader.place == "process":
+        return _refused(reader, "Depends: providers stay in the app's own process; let the handler call them itself")
     if not isinstance(dependencies, list | tuple):
-        return build.error("dependencies: a list is needed: write dependencies=[Depends(..)]")
+        return _refused(reader, "dependencies: a list is needed: write dependencies=[Depends(..)]")
     if FAST_DEPENDS.problem:
-        return build.error(FAST_DEPENDS.problem)
+        return _refused(reader, FAST_DEPENDS.problem)
     try:
         from .provided import provided
     except ImportError as error:
-        return build.error(f"Depends needs fast-depends 3 ({error}): pip install 'streamfw[depends]'")
+        return _refused(reader, f"Depends needs fast-depends 3 ({error}): pip install 'streamfw[depends]'")
+    needs = _needs(reader, dependencies)
+    context_mistakes = list(_context_mistakes("", needs))
+    for provider in (one for need in needs.values() for one in need.walk()):
+        context_mistakes += _context_mistakes(f"provider {provider.name}: ", provider.needs)
+        _fill_all(reader, provider)
+    call = None
+    try:
+        call = None if reader.errors else provided(reader.handler, needs)
+    except Exception as error:  # Pydantic raises several kinds of errors for a type that it cannot validate.
+        reader.error(f"the value of a provider cannot be validated, so write Depends(.., cast=False): {error}")
+    return Providers(call, context_mistakes)
+
+
+def _refused(reader: ParameterReader, mistake: str) -> Providers:
+    reader.error(mistake)
+    return Providers()
+
+
+def _needs(reader: ParameterReader, dependencies: Sequence[object]) -> dict[str, Provider]:
+    """Return the handler's own providers by parameter. The key of one in `dependencies` is its index, as text."""
     needs: dict[str, Provider] = {}
     uses = [(str(place), one, one) for place, one in enumerate(dependencies)]
-    for name, hint, default in uses + [(one.name, hint, one.default) for one, hint in build.dependent]:
+    for name, hint, default in uses + [(one.name, hint, one.default) for one, hint in reader.dependent]:
         try:
             if (marker := dependency_in(hint, default)) is None:
                 raise TypeError(f"{default!r} is no Depends(..)")
             needs[name] = Provider(marker, Parameter.empty if hint is marker else hint)
-        except Exception as error:  # evaluating an annotation may raise anything
-            build.error(f"{'dependencies' if name.isdigit() else f'parameter {name!r}'}: {error}")
-    _note_contexts(build, "", needs)
-    for provider in (one for need in needs.values() for one in need.walk()):
-        _note_contexts(build, f"provider {provider.name}: ", provider.needs)
-        units = len(build.units)
-        for parameter, hint in provider.asks:
-            _fill(build, provider, parameter, hint)
-        is_own = session_base(class_of(provider.kind)) and len(build.units) == units
-        if (
-            build.transactional
-            and is_own
-            and not any(session_base(class_of(one.kind)) for one in provider.needs.values())
-        ):
-            build.warnings.append(
-                f"the session of provider {provider.name} is outside of the message's transaction, so a retry writes "
-                "again: take a session without Depends"
-            )
-    try:
-        build.provided = None if build.errors else provided(build.handler, needs)
-    except Exception as error:  # of pydantic
-        build.error(f"the value of a provider cannot be validated, so write Depends(.., cast=False): {error}")
+        except Exception as error:  # Evaluating an annotation may raise anything.
+            reader.error(f"{'dependencies' if name.isdigit() else f'parameter {name!r}'}: {error}")
+    return needs
 
 
-def _note_contexts(build: _CallBuilder, owner: str, needs: Mapping[str, Provider]) -> None:
-    """Note each ``Context(..)`` of FastStream's FastAPI integration. It reads a header that only FastStream sets."""
+def _context_mistakes(owner: str, needs: Mapping[str, Provider]) -> Iterator[str]:
+    """Yield an error for each ``Context(..)`` of FastStream's FastAPI integration, which only FastStream can fill."""
     for name, provider in needs.items():
         if reads_context(provider.call) is not None:
-            build.unfilled.append(f"{owner}{faststream_mistake(name, provider.marker)}")
+            yield f"{owner}{faststream_mistake(name, provider.marker)}"
 
 
-def _fill(build: _CallBuilder, provider: Provider, parameter: Parameter, hint: Any) -> None:
-    """Add the argument for one parameter of a provider to the call, unless it keeps its default."""
-    name = re.sub(r"\W", "_", f"{provider.name.rpartition('.')[2]}_{parameter.name}_{len(build.arguments)}")
-    kind, default, before = unmarked(hint)[0], parameter.default, len(build.errors)
+def _fill_all(reader: ParameterReader, provider: Provider) -> None:
+    """Add the arguments of one provider, and warn if it opens a session beside the message's transaction."""
+    units_before = len(reader.units)
+    for parameter, hint in provider.asks:
+        _fill(reader, provider, parameter, hint)
+    takes_transaction = len(reader.units) > units_before
+    takes_session = any(session_base(class_of(one.kind)) for one in provider.needs.values())
+    opens_session = session_base(class_of(provider.kind)) and not takes_transaction and not takes_session
+    if reader.transactional and opens_session:
+        reader.warn(
+            f"the session of provider {provider.name} is outside of the message's transaction, so a retry writes "
+            "again: take a session without Depends"
+        )
+
+
+def _fill(reader: ParameterReader, provider: Provider, parameter: Parameter, hint: Any) -> None:
+    """Add the argument for one parameter of a provider to the call. If a message has no value, pass the default."""
+    name = re.sub(r"\W", "_", f"{provider.name.rpartition('.')[2]}_{parameter.name}_{len(reader.arguments)}")
+    kind, default, before = unmarked(hint)[0], parameter.default, len(reader.errors)
     field = marker_in(hint, default, "fastapi.Param", "fastapi.Body", "faststream.Context")
     if field is not None and (default is field or default is Parameter.empty):
         if hasattr(field, "is_required"):
@@ -94,7 +122,7 @@ def _fill(build: _CallBuilder, provider: Provider, parameter: Parameter, hint: A
             default = Parameter.empty if field.required else field.default
     elif hasattr(field, "is_required"):
         default = Fresh(partial(deepcopy, default))
-    context = getattr(field, "prefix", None)  # of FastStream
+    context = getattr(field, "prefix", None)  # Only the markers of FastStream have a prefix.
     if field is not None and type(field).__name__ == "Header":
         header = parameter.name.replace("_", "-") if field.convert_underscores else parameter.name
         alias = field.validation_alias if isinstance(field.validation_alias, str) else field.alias
@@ -102,19 +130,19 @@ def _fill(build: _CallBuilder, provider: Provider, parameter: Parameter, hint: A
     elif context == "message.headers.":
         hint = Annotated[str if kind is Parameter.empty else kind, Header(field.name or parameter.name)]
     elif context == "" and (field.name or parameter.name) == "logger":
-        default = logging.getLogger(build.handler.__module__)
-    build.parameter(Parameter(name, Parameter.KEYWORD_ONLY, default=default), hint, of_provider=True)
+        default = logging.getLogger(reader.handler.__module__)
+    reader.read_marked(Parameter(name, Parameter.KEYWORD_ONLY, default=default), hint)
     found = class_of(kind)
     of_http = found is not None and any(base.__module__.startswith(_OF_HTTP) for base in found.__mro__)
-    if name not in build.arguments and len(build.errors) == before:
+    if name not in reader.arguments and len(reader.errors) == before:
         if not of_http and (field is None or type(field).__name__ == "Body"):
-            _from_body(build, provider, parameter.replace(default=default), kind, name)
-        if name not in build.arguments and default is not Parameter.empty:
-            build.names[f"_default_{name}"], build.arguments[name] = default, f"_default_{name}"
-        elif name not in build.arguments and (mistake := faststream_mistake(parameter.name, hint, parameter.default)):
-            build.error(f"provider {provider.name}: {mistake}")
-        elif name not in build.arguments:
-            build.error(
+            _from_body(reader, provider, parameter.replace(default=default), kind, name)
+        if name not in reader.arguments and default is not Parameter.empty:
+            reader.fill(name, reader.define(f"_default_{name}", default))
+        elif name not in reader.arguments and (mistake := faststream_mistake(parameter.name, hint, parameter.default)):
+            reader.error(f"provider {provider.name}: {mistake}")
+        elif name not in reader.arguments:
+            reader.error(
                 f"provider {provider.name} takes {parameter.name}: {getattr(kind, '__name__', kind)}, which a message "
                 "cannot give. A provider can take the body by its type, and what a handler can (Message, Header, "
                 "State, ..): give the parameter a default, or use another provider"
@@ -122,27 +150,31 @@ def _fill(build: _CallBuilder, provider: Provider, parameter: Parameter, hint: A
     provider.values[parameter.name] = name
 
 
-def _from_body(build: _CallBuilder, provider: Provider, parameter: Parameter, kind: Any, name: str) -> None:
-    """FastAPI passes the body to a parameter that is no part of the query. FastStream also passes its fields."""
+def _from_body(reader: ParameterReader, provider: Provider, parameter: Parameter, kind: Any, name: str) -> None:
+    """Pass the body, or one of its fields, to a provider's parameter if the provider's own framework would do so.
+
+    FastAPI passes the body to a parameter whose type cannot come from a query string. FastStream also passes the body's
+    fields, by their names.
+    """
     simple, required = class_of(kind) in _OF_QUERIES, parameter.default is Parameter.empty
-    if build.body is None and required and kind is not Parameter.empty and not (simple and provider.of_fastapi):
-        build.body = (parameter.name, kind)
-    if build.body is None:
+    if reader.body is None and required and kind is not Parameter.empty and not (simple and provider.of_fastapi):
+        reader.decode_body_as(parameter.name, kind)
+    if reader.body is None:
         return
-    body = unmarked(build.body[1])[0]
-    if build.batch and kind == list[Message]:
-        build.arguments[name] = "list(message.messages)"
-    elif not provider.of_fastapi and parameter.name != build.body[0] and _has_field(body, parameter.name, simple):
-        build.names[f"_field_{name}"] = lambda value: _field(value, parameter)
-        build.arguments[name] = f"_field_{name}(_body)"
+    body = unmarked(reader.body[1])[0]
+    if reader.batch and kind == list[Message]:
+        reader.fill(name, "list(message.messages)")
+    elif not provider.of_fastapi and parameter.name != reader.body[0] and _has_field(body, parameter.name, simple):
+        getter = reader.define(f"_field_{name}", lambda value: _field(value, parameter))
+        reader.fill(name, f"{getter}({BODY})")
     elif (without_none(kind) == without_none(body) and not simple) or (
-        parameter.name == build.body[0] and kind in (body, Any, Parameter.empty)
+        parameter.name == reader.body[0] and kind in (body, Any, Parameter.empty)
     ):
-        build.arguments[name] = "_body"
+        reader.fill(name, BODY)
 
 
 def _has_field(body: Any, name: str, simple: bool) -> bool:
-    with suppress(Exception):  # evaluating an annotation may raise anything
+    with suppress(Exception):  # Evaluating an annotation may raise anything.
         return name in typing.get_type_hints(body) or (simple and class_of(body) is dict)
     return simple and class_of(body) is dict
 

@@ -11,7 +11,6 @@ from streamfw.broker import Broker, Capabilities
 from streamfw.brokerkit.option_errors import near, no_broker
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.contracts.limits import RateStore
-from streamfw.contracts.store.journals import JournalStore
 from streamfw.contracts.store.marks import MarkStore
 from streamfw.contracts.store.schedules import ScheduleStore
 from streamfw.contracts.store.simulated import SimulatedDatabase
@@ -19,7 +18,6 @@ from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.store.transactions import Transactions
 from streamfw.contracts.unique import UniqueMessages
 from streamfw.features.scheduling.schedule import Schedule
-from streamfw.features.shared.options import Shared
 from streamfw.inbox import Inbox
 from streamfw.jobs import Jobs
 from streamfw.outbox.tracked import Tracked

@@ -12,6 +12,7 @@ import msgspec
 
 from streamfw.broker import Broker, Connection, Delivery, Source
 from streamfw.brokerkit.option_errors import near
+from streamfw.brokerkit.store.callers import warn_of_callers
 from streamfw.component import Component, UsingSubscriber
 from streamfw.contracts.store.simulated import SimulatedDatabase, has_test_transaction
 from streamfw.contracts.store.sql import SqlStore
@@ -21,13 +22,12 @@ from streamfw.engine.runtime.repeats import undoing_failed_calls
 from streamfw.engine.runtime.transaction import in_transaction
 from streamfw.inbox import Inbox
 from streamfw.orm.base import SESSION, Orm, beside_memory
-from streamfw.orm.drivers import warn_of_callers
 from streamfw.outcome import ACK, SETTLED
 from streamfw.util.functions import place_of
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.middleware import Call
 
-from .signature import Compiled
+from .compiled import Compiled
 from .unit_types import session_base, sessions_of
 
 __all__ = ["TransactionUse", "store_of", "with_middleware"]

@@ -1,0 +1,65 @@
+"""The result of compiling a handler's signature."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import msgspec
+
+from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.component import Component
+from streamfw.engine.publishing.publisher import Publisher
+from streamfw.vocabulary.middleware import Call
+from streamfw.vocabulary.parameters import Borrowed
+
+__all__ = ["Compiled"]
+
+
+class Compiled(msgspec.Struct, kw_only=True):
+    """A compiled handler. `call` takes a delivery or a `MessageBatch` and returns the handler's coroutine.
+
+    - `names`: the global variables of the generated `call`. A change takes effect with the next message.
+    - `body`: the type of one message's body. It is None if no parameter takes the body.
+    - `decode`: decodes one element of a batch.
+    - `states`: the types of the lifespan's values, by parameter. Pass the values to `bind` before the first call.
+    - `publishers`: the target and the payload type of each publisher, by parameter. The parameters in `blocking` take
+      a `SyncPublisher`.
+    - `units`: the class of each parameter that takes the transaction. `uses_unit` says that one of them is required.
+    - `pools`: the class and marker of each parameter that takes a pool. `borrows` names the brokers that lend them.
+    - `arguments`: the source code of each argument, in the order of the parameters. Those that components fill are
+      missing, and `components` lists these components.
+    - `raw_body`: the parameter whose body is sent to a child process as bytes, and decoded there.
+    - `provided`: a function that calls the providers of ``Depends`` and then the handler. It is None without providers.
+    """
+
+    call: Call
+    names: dict[str, Any]
+    body: Any
+    decode: Callable[[Any], Any] | None = None
+    states: dict[str, Any] = {}
+    publishers: dict[str, tuple[str | QueueTable | Publisher[Any], Any]] = {}
+    blocking: set[str] = set()
+    uses_unit: bool = False
+    units: dict[str, type | None] = {}
+    pools: dict[str, tuple[type | None, Borrowed]] = {}
+    borrows: set[str] = set()
+    arguments: dict[str, str] = {}
+    raw_body: str | None = None
+    returns_value: bool = True
+    components: list[Component] = []
+    provided: Callable[..., Any] | None = None
+    warnings: list[str] = []
+
+    @property
+    def takes_progress(self) -> bool:
+        """Whether a parameter takes the `Progress` of a job."""
+        return "_progress" in self.names
+
+    def call_instead(self, runner: Callable[..., Awaitable[Any]]) -> None:
+        """Pass the arguments to `runner` instead of the handler. A runner may call the handler in a thread."""
+        self.names["_handler"] = runner
+
+    def bind(self, parameter: str, value: object) -> None:
+        """Set the value of a parameter that is the same for every message."""
+        self.names[f"_bound_{parameter}"] = value

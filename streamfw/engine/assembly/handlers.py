@@ -1,0 +1,133 @@
+"""Compiles the handlers of an app, and checks that the app can supply what their parameters ask for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+from streamfw.codec import JsonCodec, encoding_mistake
+from streamfw.engine.publishing.replies import answering, replying
+from streamfw.errors import BuildError
+from streamfw.util.functions import location_of, place_of
+from streamfw.vocabulary.declaration import Declaration
+from streamfw.vocabulary.lifespan import may_yield
+from streamfw.vocabulary.middleware import Call
+
+from .body_decoding import DecoderOfSource
+from .compiled import Compiled
+from .declaration_checks import codec_mistake
+from .findings import Findings
+from .placement import actual_place, placement_mistakes, run_elsewhere
+from .publisher_use import PublisherUse
+from .services import Services
+from .signature import compile_call, returned
+from .wrappers import publishing
+
+__all__ = ["HandlerCompiler"]
+
+
+class HandlerCompiler:
+    """Makes the innermost call of each subscriber: the handler with its arguments, and the use of its result."""
+
+    def __init__(self, services: Services, publishers: PublisherUse, findings: Findings) -> None:
+        self._services = services
+        self._publishers = publishers
+        self._findings = findings
+
+    def compile(self, d: Declaration, decoder: DecoderOfSource) -> Compiled | None:
+        """Compile a handler and report its mistakes. Return None if its signature cannot be used."""
+        compiled = self._compile_signature(d, decoder)
+        if compiled is None:
+            return None
+        for text in compiled.warnings:
+            self._findings.warn(f"{d.where} ({location_of(d.handler)}): {text}")
+        if compiled.uses_unit and not d.transactional:
+            self._findings.wrong_subscriber(d, "it takes the delivery's transaction, which needs transactional=True")
+        self._findings.wrong_subscriber(d, *self._services.pools.lend(d, compiled))
+        self._findings.wrong_subscriber(d, *_state_mistakes(compiled, self._services.app.state_type))
+        for parameter, (target, _) in compiled.publishers.items():
+            publisher = self._publishers.for_handler(d, target, f"parameter {parameter!r}")
+            blocks = parameter in compiled.blocking
+            compiled.bind(parameter, self._publishers.blocking(publisher) if blocks else publisher)
+        return compiled
+
+    def check_signature(self, d: Declaration) -> None:
+        """Report the mistakes in the parameters of a subscriber that other mistakes already keep from being built."""
+        self.compile(d, lambda annotation: lambda body: body)
+
+    def call_of(self, d: Declaration, compiled: Compiled) -> Call:
+        """Return the call that runs the handler in its loop, thread or process, and publishes or replies its result."""
+        services = self._services
+        uses_orm = services.transactions.orm_of(d) is not None
+        run_elsewhere(services.offload, d, d.codec or services.app.codec, compiled, uses_orm)
+        call = compiled.call
+        if d.publishes is not None:
+            self._check_published_result(d, compiled)
+            call = publishing(call, self._publishers.for_handler(d, d.publishes, f"publishes={d.publishes!r}"))
+        if d.batch is None:
+            patterns = services.brokers[d.broker].reply_patterns if d.replies_to is None else tuple(d.replies_to)
+            answer = answering(services.paths[d.broker].reply, patterns, d.where)
+            compiled.names["_answer"] = answer  # The generated call uses it if the handler returns nothing.
+            if compiled.returns_value:
+                call = replying(call, answer)
+        return call
+
+    def _compile_signature(self, d: Declaration, decoder: DecoderOfSource) -> Compiled | None:
+        app, broker = self._services.app, self._services.brokers.get(d.broker)
+        codec = d.codec or app.codec
+        if codec_mistake(codec) is not None:  # The check of the options reports that mistake.
+            codec = JsonCodec()
+        self._findings.wrong_subscriber(d, *placement_mistakes(d, codec, app.settings))
+        compile_for = partial(
+            compile_call,
+            d.handler,
+            codec,
+            d.where,
+            batch=d.batch is not None,
+            decoder=decoder,
+            components=app.components,
+            attempts=d.attempts,
+            needs_body=d.schedule is None,
+            transactional=bool(d.transactional),
+            dependencies=d.dependencies,
+            answers=d.replies_to is not None or (broker is not None and broker.capabilities.replies),
+        )
+        declared_place = place_of(d.handler, d.run_in)
+        try:
+            # A test may run a handler in a thread instead of a process. It still reports what a process would refuse.
+            compiled = compile_for(place=declared_place)
+            if actual_place(d) != declared_place:
+                compiled = compile_for(place=actual_place(d))
+        except ExceptionGroup as errors:
+            for error in errors.exceptions:
+                assert isinstance(error, BuildError)
+                error.location = location_of(d.handler)
+                self._findings.errors.append(error)
+            return None
+        return compiled
+
+    def _check_published_result(self, d: Declaration, compiled: Compiled) -> None:
+        if (mistake := encoding_mistake(self._services.app.codec, returned(d.handler))) is not None:
+            self._findings.wrong_subscriber(
+                d, f"publishes={d.publishes!r}: what the handler returns cannot be published: {mistake}"
+            )
+        if not compiled.returns_value:
+            self._findings.warn(
+                f"{d.where} ({location_of(d.handler)}) has publishes={d.publishes!r}, but by its annotation it "
+                "returns nothing to publish: return the payload and annotate its type, or remove publishes="
+            )
+
+
+def _state_mistakes(compiled: Compiled, state_type: Any) -> Iterator[str]:
+    """Yield the parameters that take a value which the app's lifespan, by its annotation, does not yield."""
+    if state_type is Any:
+        return
+    for parameter, kind in compiled.states.items():
+        type_name = getattr(kind, "__name__", repr(kind))
+        if parameter in compiled.pools and not may_yield(state_type, kind):
+            yield f"parameter {parameter!r}: memory has no pool: use TestApp(app, state={{Pool: a fake}})"
+        elif state_type is None:
+            yield f"parameter {parameter!r} takes {type_name} from the lifespan, and the app has none"
+        elif not may_yield(state_type, kind):
+            yield f"parameter {parameter!r} takes {type_name}, and the lifespan yields {state_type!r}"

@@ -1,0 +1,109 @@
+"""Makes and checks the publishers of an app: those that it was given, and those that its handlers take."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.engine.publishing.publisher import Publisher
+from streamfw.engine.publishing.sync_publisher import SyncPublisher
+from streamfw.vocabulary.declaration import Declaration, PublishTarget
+
+from .built import BuiltSubscriber
+from .findings import Findings
+from .services import Services
+from .table_homes import TableHomes
+from .table_routes import route_publisher
+
+__all__ = ["PublisherUse", "unread_warnings"]
+
+
+class PublisherUse:
+    """The `publishers` of one app, and the `sync_publishers` that wrap some of them for handlers in threads."""
+
+    def __init__(self, services: Services, findings: Findings) -> None:
+        self._services = services
+        self._findings = findings
+        self.publishers: list[Publisher[Any]] = []
+        self.sync_publishers: list[SyncPublisher[Any]] = []
+
+    def add_given(self, given: object) -> None:
+        """Add an entry of ``App(publishers=)``."""
+        if isinstance(given, Publisher):
+            self._add(given, repr(given))
+        else:
+            self._findings.wrong("publishers", f"{given!r} is not a Publisher")
+
+    def for_handler(self, d: Declaration, target: str | QueueTable | PublishTarget, option: str) -> Publisher[Any]:
+        """Return a new publisher for a handler. Errors name `option`, the parameter or option that asks for it.
+
+        A `Publisher` as the target is only a description. It stays unbound, because several apps may share a handler.
+        """
+        broker, name = self._services.tables.place_of(d, target)
+        table = target if isinstance(target, QueueTable) else getattr(target, "table", None)
+        publisher: Publisher[Any] = Publisher(table or name, broker=broker)
+        self._add(publisher, f"{d.where}, {option}")
+        return publisher
+
+    def blocking(self, publisher: Publisher[Any]) -> SyncPublisher[Any]:
+        """Return a publisher whose calls block, for a handler in a thread."""
+        self.sync_publishers.append(SyncPublisher(publisher))
+        return self.sync_publishers[-1]
+
+    def bind_all(self) -> None:
+        """Connect each publisher to its broker. Call this last, because each new table may move a name to the store."""
+        for publisher in self.publishers:
+            broker = self._services.tables.broker_of(publisher.broker, publisher.name)
+            publisher.bind(self._services.paths[broker])
+
+    def _add(self, publisher: Publisher[Any], where: str) -> None:
+        brokers, tables = self._services.brokers, self._services.tables
+        if publisher.broker not in brokers:
+            self._findings.unknown_broker(where, publisher.broker, brokers)
+            return
+        if publisher.table is not None:
+            tables.add(publisher.broker, publisher.table)
+        name = tables.broker_of(publisher.broker, publisher.name)
+        broker = brokers[name]
+        if publisher.requests and not broker.capabilities.replies:
+            self._findings.wrong(
+                where, f"requests=True: broker {name!r} ({broker.describe()}) has no replies; use another for it"
+            )
+        if publisher.table:
+            for mistake in route_publisher(broker, publisher.table):
+                self._findings.wrong(where, mistake)
+        self.publishers.append(publisher)
+
+
+def unread_warnings(
+    declared: Sequence[Declaration],
+    subscribers: Sequence[BuiltSubscriber],
+    publishers: Sequence[Publisher[Any]],
+    tables: TableHomes,
+) -> Iterator[str]:
+    """Yield warnings about messages that are published on one broker, while their reader may wait on another.
+
+    There are two cases. The app itself subscribes to the name, but only on another broker. Or the handler of a table
+    publishes on the default broker, while another app may still expect those messages in the store.
+
+    A handler that publishes to its own name on another broker gets no warning, because it is a bridge between the two.
+    """
+    found = [(repr(one), tables.broker_of(one.broker, one.name), one.name) for one in publishers]
+    for one in subscribers:
+        d = one.declaration
+        targets = [*(target for target, _ in one.compiled.publishers.values()), *filter(None, [d.publishes])]
+        found += [(d.where, *place) for place in map(one.place_of, targets) if place[1] != d.name]
+        for name in dict.fromkeys(target for target in targets if tables.has_left_store(d, target)):
+            if not any(other.name == name for other in declared):
+                yield (
+                    f"{d.where} publishes to {name!r} on the default broker, and no longer on {d.broker!r}. If another "
+                    f"app reads it in that database, write Publisher({name!r}, broker={d.broker!r}); otherwise "
+                    f"Publisher({name!r}) ends this warning"
+                )
+    for where, broker, name in dict.fromkeys(found):
+        if (read := [d.broker for d in declared if d.name == name]) and broker not in read:
+            yield (
+                f"{where} publishes to {name!r} on broker {broker!r}, but the app subscribes to it only on "
+                f"{read[0]!r}, so the messages may collect unread: write Publisher({name!r}, broker={read[0]!r})"
+            )

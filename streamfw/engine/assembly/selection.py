@@ -1,0 +1,105 @@
+"""Applies the configuration to the declared subscribers: which of them run in this process, and with which options."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from streamfw.broker import NamesQueue
+from streamfw.config.settings import Settings, SubscriberSettings
+from streamfw.features.scheduling.schedule import Schedule
+from streamfw.util.near import near
+from streamfw.vocabulary.declaration import Declaration
+
+from .declaration_checks import option_mistakes
+from .findings import Findings
+
+__all__ = ["Selection", "short_name"]
+
+_CONFIGURABLE: Final = ("workers", "prefetch", "timeout", "attempts", "group", "transactional")
+
+
+def short_name(d: Declaration) -> str:
+    """Return the name by which the configuration refers to a handler: that of its function, without a class."""
+    return d.handler_name.rpartition(".")[2]
+
+
+class Selection:
+    """The settings ``subscribers`` and ``only`` of one app."""
+
+    def __init__(self, settings: Settings, findings: Findings) -> None:
+        self._settings = settings
+        self._findings = findings
+
+    def _settings_of(self, d: Declaration) -> SubscriberSettings:
+        return self._settings.subscribers.get(short_name(d), SubscriberSettings())
+
+    def is_enabled(self, d: Declaration) -> bool:
+        """Return False if the configuration disables this subscriber."""
+        return self._settings_of(d).enabled
+
+    def group_of(self, d: Declaration) -> str:
+        """Return the group from the configuration, or else from the code, or else the app's name."""
+        return self._settings_of(d).group or d.group or self._settings.name
+
+    def configured(self, d: Declaration) -> Declaration:
+        """Return the declaration with the options that the configuration overrides."""
+        settings = self._settings_of(d)
+        changes = {name: value for name in _CONFIGURABLE if (value := getattr(settings, name)) is not None}
+        return msgspec.structs.replace(d, **changes) if changes else d
+
+    def checked(self, declared: Declaration) -> Declaration:
+        """Return the configured declaration, and report its wrong options.
+
+        A mistake that only the configuration causes is reported with its key there, and not with the handler's line.
+        """
+        d = self.configured(declared)
+        if d.transactional == d.broker:  # A transaction of the subscriber's own broker can also settle the message.
+            d = msgspec.structs.replace(d, transactional=True)
+        in_code = option_mistakes(declared)
+        for option, message in option_mistakes(d):
+            if d is declared or (option, message) in in_code:
+                self._findings.wrong_subscriber(d, f"{option}: {message}")
+            else:
+                self._findings.wrong_setting(f"subscribers.{short_name(d)}.{option}", message)
+        return d
+
+    def check_names(self, declared: Sequence[Declaration]) -> None:
+        """Report each entry of the setting ``subscribers`` that names no handler."""
+        names = [short_name(d) for d in declared]
+        for name in self._settings.subscribers:
+            if name not in names:
+                self._findings.wrong_setting(f"subscribers.{name}", f"no handler has this name{near(name, names)}")
+
+    def check_only(self, declared: Sequence[Declaration]) -> None:
+        """Report each entry of the setting ``only`` that names no enabled handler."""
+        names = [short_name(d) for d in declared if self.is_enabled(d)]
+        for name in self._settings.only or ():
+            if name not in names:
+                self._findings.wrong_setting("only", f"no handler has the name {name!r}{near(name, names)}")
+
+    def running_here(self, declared: Sequence[Declaration], always: Sequence[object]) -> list[Declaration]:
+        """Return the subscribers that run in this process. The handlers in `always` run even if ``only`` omits them."""
+        enabled = [d for d in declared if self.is_enabled(d)]
+        wanted = self._settings.only
+        if wanted is None:
+            return enabled
+        return [d for d in enabled if short_name(d) in wanted or d.handler in always]
+
+    def refuse_duplicates(self, declared: Sequence[Declaration]) -> None:
+        """Report subscribers that have the same broker, name and group as an earlier one."""
+        seen: dict[tuple[object, ...], Declaration] = {}
+        for d in map(self.configured, declared):
+            group = d.group if d.group is not None else self._settings.name
+            name = f"schedule.{d.source.identity or short_name(d)}" if isinstance(d.source, Schedule) else d.name
+            key = (d.broker, name, group)
+            if d.name and key in seen:
+                own = "queue" if isinstance(d.source, NamesQueue) else "group="
+                self._findings.wrong_subscriber(
+                    d,
+                    f"{seen[key].where} subscribes to the same name in the same group {group!r}; each "
+                    f"message would reach one of them by chance: give one a {own} of its own",
+                )
+            seen.setdefault(key, d)
