@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from types import EllipsisType
-from typing import Any, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, TypeVar, Unpack, overload
 
 import msgspec
 
@@ -61,6 +61,9 @@ from .sandbox import Seam, current_sandbox
 from .second_copy import imported_twice, main_module_of_copy, second_copy
 from .snapshot import snapshot_of
 from .table_search import tables_in_store
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
 
 __all__ = ["App", "AppHealth"]
 
@@ -390,6 +393,7 @@ class App:
             raise ValueError(f"delay={delay!r}: seconds from now, from 0 to less than 1e9 (31 years)")
         return await self._publish_path(broker, name).change(name, delay, message_id, unique_key)
 
+    @overload
     async def request(
         self,
         name: str,
@@ -399,7 +403,28 @@ class App:
         timeout: float = 30.0,
         broker: str = "default",
         **options: Unpack[PublishOptions],
-    ) -> R:
+    ) -> R: ...
+    @overload
+    async def request(
+        self,
+        name: str,
+        payload: object,
+        reply: TypeForm[R],
+        *,
+        timeout: float = 30.0,
+        broker: str = "default",
+        **options: Unpack[PublishOptions],
+    ) -> R: ...
+    async def request(
+        self,
+        name: str,
+        payload: object,
+        reply: object,
+        *,
+        timeout: float = 30.0,
+        broker: str = "default",
+        **options: Unpack[PublishOptions],
+    ) -> object:
         """Publish to `name` and return the reply of its handler, decoded as `reply`. See `Publisher.request`."""
         return await self._publish_path(broker, name).request(name, payload, reply, timeout, **options)
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine, Generator, Iterable, Sequence
 from concurrent.futures import CancelledError
 from contextlib import contextmanager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, Unpack, cast, overload
 from weakref import WeakKeyDictionary
 
 from streamfw.app.sandbox import current_sandbox
@@ -35,6 +35,8 @@ from .own_locks import locking_connection
 from .sync_jobs import SyncJobs
 
 if TYPE_CHECKING:
+    from typing_extensions import TypeForm
+
     from streamfw.app import App
     from streamfw.app.groups import Group
     from streamfw.broker import Position
@@ -133,6 +135,7 @@ class SyncApp:
         """Deliver a waiting message `delay` seconds from now. See `App.reschedule`."""
         return self.call(self.app.reschedule, name, delay, message_id=message_id, unique_key=unique_key, broker=broker)
 
+    @overload
     def request(
         self,
         name: str,
@@ -142,9 +145,30 @@ class SyncApp:
         timeout: float = 30.0,
         broker: str = "default",
         **options: Unpack[PublishOptions],
-    ) -> R:
+    ) -> R: ...
+    @overload
+    def request(
+        self,
+        name: str,
+        payload: object,
+        reply: TypeForm[R],
+        *,
+        timeout: float = 30.0,
+        broker: str = "default",
+        **options: Unpack[PublishOptions],
+    ) -> R: ...
+    def request(
+        self,
+        name: str,
+        payload: object,
+        reply: object,
+        *,
+        timeout: float = 30.0,
+        broker: str = "default",
+        **options: Unpack[PublishOptions],
+    ) -> object:
         """Publish to `name` and return the reply of its handler. See `Publisher.request`."""
-        request: Callable[..., Coroutine[Any, Any, R]] = self.app.request
+        request: Callable[..., Coroutine[Any, Any, object]] = self.app.request
         return self.call(request, name, payload, reply, timeout=timeout, broker=broker, **options)
 
     def forward(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
-from typing import Any, ParamSpec, Protocol, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, Unpack, overload
 
 from streamfw.app import App
 from streamfw.engine.publishing.sync_publisher import read_here
@@ -15,6 +15,9 @@ from streamfw.unit_of_work import current_unit
 from streamfw.vocabulary.publish_options import PublishOptions
 
 from .own_locks import locking_connection, sqlite_transactions
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
 
 __all__ = ["SyncJobs"]
 
@@ -48,9 +51,14 @@ class SyncJobs:
         """See `Jobs.get`."""
         return self._call(self._jobs.get, id, using)
 
-    def result(self, id: str, kind: type[T], *, timeout: float | None = 30.0) -> T:
+    @overload
+    def result(self, id: str, kind: type[T], *, timeout: float | None = 30.0) -> T: ...
+    @overload
+    def result(self, id: str, kind: TypeForm[T], *, timeout: float | None = 30.0) -> T: ...
+    def result(self, id: str, kind: object, *, timeout: float | None = 30.0) -> object:
         """See `Jobs.result`."""
-        return self._app.call(self._jobs.result, id, kind, timeout=timeout)
+        result: Callable[..., Coroutine[Any, Any, object]] = self._jobs.result
+        return self._app.call(result, id, kind, timeout=timeout)
 
     def cancel(self, id: str, *, using: object = None) -> bool:
         """See `Jobs.cancel`."""

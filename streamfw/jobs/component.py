@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from datetime import timedelta
-from typing import ClassVar, TypeVar, Unpack
+from typing import TYPE_CHECKING, ClassVar, TypeVar, Unpack, cast, overload
 from weakref import WeakValueDictionary
 
 from streamfw.brokerkit.option_errors import near, no_broker
@@ -19,6 +19,9 @@ from streamfw.vocabulary.publish_options import PublishOptions
 from .history import Details
 from .job import Job
 from .keeper import Keeper
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
 
 __all__ = ["Jobs"]
 
@@ -103,14 +106,18 @@ class Jobs(Component):
         with transaction_optional(using):
             return await self._keeper(alone=True).ledger_of(using).details(id)
 
-    async def result(self, id: str, kind: type[R], *, timeout: float | None = 30.0) -> R:
+    @overload
+    async def result(self, id: str, kind: type[R], *, timeout: float | None = 30.0) -> R: ...
+    @overload
+    async def result(self, id: str, kind: TypeForm[R], *, timeout: float | None = 30.0) -> R: ...
+    async def result(self, id: str, kind: object, *, timeout: float | None = 30.0) -> object:
         """Wait until a job has ended, and return what its handler returned, decoded as `kind`. For a set, that is the
         handler of its `Finished`.
 
         Raises `JobFailed` for any other end, `UnknownJob`, `DecodeError`, and `TimeoutError` after `timeout` seconds
         (None: never).
         """
-        return await self._keeper().ledger.result(id, kind, timeout=timeout)
+        return await self._keeper().ledger.result(id, cast("type[object]", kind), timeout=timeout)
 
     async def cancel(self, id: str, *, using: object = None) -> bool:
         """Cancel a job, or a set with all its members. Return whether it had not ended yet.

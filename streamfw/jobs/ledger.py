@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar, overload
 
 import msgspec
 from msgspec.structs import replace
@@ -20,6 +20,9 @@ from streamfw.errors import BrokerError, DecodeError
 from .history import Details, runs_of
 from .job import Job, JobFailed, UnknownJob
 from .keys import SET, THEN, is_digest, key_of, run_key
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
 
 __all__ = ["LEASE", "Ledger", "job_of"]
 
@@ -121,7 +124,11 @@ class Ledger:
             (record,) = await self.read([record.key + THEN])
         return record
 
-    async def result(self, id: str, kind: type[R], *, timeout: float | None = 30.0) -> R:
+    @overload
+    async def result(self, id: str, kind: type[R], *, timeout: float | None = 30.0) -> R: ...
+    @overload
+    async def result(self, id: str, kind: TypeForm[R], *, timeout: float | None = 30.0) -> R: ...
+    async def result(self, id: str, kind: object, *, timeout: float | None = 30.0) -> object:
         """Wait for a job, and return what its handler returned."""
         decode, loop = JsonCodec().decoder(kind), asyncio.get_running_loop()
         began, pause = loop.time(), _PAUSES[0]
@@ -145,7 +152,7 @@ class Ledger:
         if record.state != "done":
             raise JobFailed(await self._failed(id, record))
         try:
-            value: R = decode(b"null" if record.value is None else record.value)
+            value: object = decode(b"null" if record.value is None else record.value)
         except Exception as error:
             raise DecodeError(f"the result of job {id!r} cannot be decoded: {error}"[:1024]) from error
         return value

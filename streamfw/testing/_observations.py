@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import Any, Final, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar, overload
 
 from streamfw.app import App
 from streamfw.brokerkit.option_errors import near
@@ -17,6 +17,9 @@ from streamfw.message import CONTENT_TYPE
 from streamfw.outcome import Ack, DeadLetter, Drop, Outcome, Retry
 
 from ._records import Published, Received, Sent, Watched
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
 
 __all__ = ["Observations"]
 
@@ -44,7 +47,9 @@ class Observations(ABC):
     def received(self, who: Who) -> list[Received[Any]]: ...
     @overload
     def received(self, who: Who, kind: type[T]) -> list[Received[T]]: ...
-    def received(self, who: Who, kind: type[T] | None = None) -> list[Received[Any]]:
+    @overload
+    def received(self, who: Who, kind: TypeForm[T]) -> list[Received[T]]: ...
+    def received(self, who: Who, kind: Any = None) -> list[Received[Any]]:
         """Return what subscribers received, in order. Each attempt is one entry, and so is each message of a batch.
 
         `who` is a handler, its name, or a name that it subscribes to (in any group). The value has the type of the
@@ -64,7 +69,9 @@ class Observations(ABC):
     def dead_letters(self, who: Who) -> list[Received[Any]]: ...
     @overload
     def dead_letters(self, who: Who, kind: type[T]) -> list[Received[T]]: ...
-    def dead_letters(self, who: Who, kind: type[T] | None = None) -> list[Received[Any]]:
+    @overload
+    def dead_letters(self, who: Who, kind: TypeForm[T]) -> list[Received[T]]: ...
+    def dead_letters(self, who: Who, kind: Any = None) -> list[Received[Any]]:
         """Return those of `received` that became dead letters. The reason is ``outcome.reason``."""
         received = self.received(who) if kind is None else self.received(who, kind)
         return [one for one in received if isinstance(one.outcome, DeadLetter)]
@@ -73,7 +80,9 @@ class Observations(ABC):
     def published(self, name: str) -> list[Published[Any]]: ...
     @overload
     def published(self, name: str, kind: type[T]) -> list[Published[T]]: ...
-    def published(self, name: str, kind: type[T] | None = None) -> list[Published[Any]]:
+    @overload
+    def published(self, name: str, kind: TypeForm[T]) -> list[Published[T]]: ...
+    def published(self, name: str, kind: Any = None) -> list[Published[Any]]:
         """Return what handlers, the app and the test have published to `name`, in order, without dead letters.
 
         The value is decoded as `kind`, by default as plain values (dict, list, text, numbers).

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
-from typing import Annotated, Any, assert_type
+from typing import Annotated, Any, TypeVar, assert_type
 
 import asyncpg
 import msgspec
@@ -35,6 +35,8 @@ from streamfw import (
 from streamfw.app import AppHealth
 from streamfw.broker import Broker
 from streamfw.codec import MsgpackCodec
+from streamfw.integrations.sync import SyncApp
+from streamfw.jobs import Jobs
 from streamfw.observe import Metric
 from streamfw.testing import Received, SyncTestApp, TestApp
 from streamfw_postgres import Queue, Transaction
@@ -207,6 +209,27 @@ class ReversedCodec:
 
 
 shop = App(billing, report, add_up, name="shop", publish_middleware=[stamp], codec=ReversedCodec(), durations=True)
+
+
+async def types_that_are_no_classes(jobs: Jobs, events: SyncApp, out: SyncPublisher[int], tb: TestApp) -> None:
+    assert_type(await shop.request("billing.price", 1, Order | None), Order | None)
+    assert_type(await receipts.request(Receipt(1), list[Order] | None), list[Order] | None)
+    assert_type(events.request("billing.price", 1, Order | Receipt), Order | Receipt)
+    assert_type(out.request(1, Order | None, timeout=5), Order | None)
+    assert_type(await jobs.result("id", str | None), str | None)
+    assert_type(await jobs.result("id", None), None)
+    assert_type(await jobs.result("id", Annotated[int, "rows"]), int)
+    assert_type(events.jobs.result("id", str | None), str | None)
+    assert_type(tb.published("orders", Order | None)[0].value, Order | None)
+    assert_type(tb.received("orders", Order | None)[0].value, Order | None)
+    assert_type(tb.dead_letters("orders", Order | None)[0].value, Order | None)
+
+
+Reply = TypeVar("Reply")
+
+
+async def ask(reply: type[Reply]) -> Reply:
+    return await shop.request("billing.price", 1, reply)
 
 
 async def types_of_requests() -> None:

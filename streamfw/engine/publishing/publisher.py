@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Generic, TypeVar, Unpack
+from typing import TYPE_CHECKING, Generic, TypeVar, Unpack, overload
 
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.deprecated.members import renamed_argument
@@ -12,6 +12,9 @@ from streamfw.message import IfWaiting, Placed
 from streamfw.vocabulary.publish_options import PublishOptions
 
 from .path import PublishPath
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeForm
 
 __all__ = ["Publisher"]
 
@@ -87,9 +90,17 @@ class Publisher(Generic[T]):
         """Publish `payload`, unless a message with this key waits. See `App.publish_unique`."""
         return await self._bound().publish_unique(self.name, payload, unique_key, if_waiting, window, options)
 
+    @overload
     async def request(
         self, payload: T, reply: type[R], *, timeout: float = 30.0, **options: Unpack[PublishOptions]
-    ) -> R:
+    ) -> R: ...
+    @overload
+    async def request(
+        self, payload: T, reply: TypeForm[R], *, timeout: float = 30.0, **options: Unpack[PublishOptions]
+    ) -> R: ...
+    async def request(
+        self, payload: T, reply: object, *, timeout: float = 30.0, **options: Unpack[PublishOptions]
+    ) -> object:
         """Publish `payload`, and return the reply of its handler, decoded as `reply`.
 
         Many requests may wait at the same time. Raises `ReplyTimeout` after `timeout` seconds (a later answer is

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar, Unpack
+from typing import Any, Unpack
 
 from streamfw.broker import REPLY_PREFIX
 from streamfw.codec import Codec, decoded
@@ -18,8 +18,6 @@ from .replies import ReplyInbox
 from .targets import Targets
 
 __all__ = ["Requester"]
-
-R = TypeVar("R")
 
 
 class Requester:
@@ -43,8 +41,8 @@ class Requester:
         self._decoders: dict[object, Callable[[bytes], Any]] = {}
 
     async def request(
-        self, name: str, payload: object, reply: type[R], timeout: float, **options: Unpack[PublishOptions]
-    ) -> R:
+        self, name: str, payload: object, reply: object, timeout: float, **options: Unpack[PublishOptions]
+    ) -> object:
         """Publish, and wait at most `timeout` seconds for the reply. Raises `ReplyTimeout`, `PublishError`,
         `Unsupported`, or `DecodeError` if the reply has another type than `reply`."""
         if self._reachability.arrival is not None:  # waiting for a broker that is away counts towards the timeout
@@ -57,7 +55,7 @@ class Requester:
         message.at_once = True  # in a transaction, the request would not leave until its caller has stopped waiting
         answer = await self._inbox().ask(self._send, message, timeout, f"the request to {name!r}")
         try:
-            value: R = decoded(decode, answer.body)
+            value: object = decoded(decode, answer.body)
         except CodecUnavailable:
             raise
         except Exception as error:

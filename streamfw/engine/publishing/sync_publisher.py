@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack, overload
 
 from streamfw.errors import NotRunning, PublishError
 from streamfw.orm.current import OfHandler
@@ -14,6 +14,8 @@ from streamfw.util.waiting import run_here, run_in
 from .publisher import Publisher
 
 if TYPE_CHECKING:
+    from typing_extensions import TypeForm
+
     from streamfw.message import IfWaiting, Placed
     from streamfw.vocabulary.publish_options import PublishOptions
 
@@ -103,10 +105,16 @@ class SyncPublisher(Generic[T]):
         placed: Placed = self._blocking(publishing, options)
         return placed
 
-    def request(self, payload: T, reply: type[R], *, timeout: float = 30.0, **options: Unpack[PublishOptions]) -> R:
+    @overload
+    def request(self, payload: T, reply: type[R], *, timeout: float = 30.0, **options: Unpack[PublishOptions]) -> R: ...
+    @overload
+    def request(
+        self, payload: T, reply: TypeForm[R], *, timeout: float = 30.0, **options: Unpack[PublishOptions]
+    ) -> R: ...
+    def request(self, payload: T, reply: object, *, timeout: float = 30.0, **options: Unpack[PublishOptions]) -> object:
         """Publish `payload` and return the reply of its handler. See `Publisher.request`."""
-        answer: R = self._blocking(self._publisher.request(payload, reply, timeout=timeout, **options), {})
-        return answer
+        request: Callable[..., Coroutine[Any, Any, object]] = self._publisher.request
+        return self._blocking(request(payload, reply, timeout=timeout, **options), {})
 
     def _blocking(self, publishing: Coroutine[Any, Any, Any], options: PublishOptions) -> Any:
         loop = self._loop
