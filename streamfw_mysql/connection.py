@@ -33,8 +33,8 @@ class MySqlConnection(SqlStore, SqlConnection):
     orm_drivers = ("asyncmy", "aiomysql", "pymysql", "mysqldb", "MySQLdb")
 
     def __init__(self, settings: Settings, inserts: Inserts, decoders: Mapping[tuple[str, str], RowBodies]) -> None:
-        super().__init__(MySqlDatabase(settings), settings.lease, settings.poll, settings.max_body)
-        self._settings, self._inserts, self._decoders = settings, inserts, decoders
+        super().__init__(MySqlDatabase(settings), inserts, settings.lease, settings.poll, settings.max_body)
+        self._settings, self._decoders = settings, decoders
 
     async def begin(self) -> None:
         """See `Connection.begin`."""

@@ -52,8 +52,8 @@ class SqliteConnection(SqlStore, SqlConnection):
     orm_drivers = ("sqlite3", "pysqlite", "aiosqlite")
 
     def __init__(self, settings: Settings, inserts: Inserts, decoders: Mapping[tuple[str, str], RowBodies]) -> None:
-        super().__init__(SqliteDatabase(settings, self._changed), settings.lease, POLL, settings.max_body)
-        self._settings, self.standard.inserts, self._decoders = settings, inserts, decoders
+        super().__init__(SqliteDatabase(settings, self._changed), inserts, settings.lease, POLL, settings.max_body)
+        self._settings, self._decoders = settings, decoders
 
     def _changed(self) -> None:
         self.lookout.soon()

@@ -5,23 +5,30 @@ from __future__ import annotations
 import asyncio
 import math
 from abc import abstractmethod
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
-
-from msgspec.structs import replace
 
 from streamfw.broker import Connection, Health, Source, Subscription
 from streamfw.brokerkit.combining import Combined
 from streamfw.brokerkit.leases.groups import sibling_groups
 from streamfw.brokerkit.leases.suspects import Neighbour
 from streamfw.brokerkit.leases.term import term_of
+from streamfw.brokerkit.own_tables.administration import DatabaseAdministration
 from streamfw.brokerkit.own_tables.groups import DatabaseGroups
-from streamfw.brokerkit.own_tables.letters import TableLetters
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.source import RowSource
-from streamfw.contracts.administration import Administration, DeadLetters, QueueStatus, Retrying, RetryingMessage
+from streamfw.contracts.administration import (
+    Administration,
+    DeadLetters,
+    Discarding,
+    Portion,
+    QueueStatus,
+    Removal,
+    Retrying,
+    RetryingMessage,
+)
 from streamfw.contracts.limits import PermitStore, Rates, RateStore, StoredPermits
 from streamfw.contracts.store.jobs import JobStore, Records
 from streamfw.contracts.store.marks import Marks, MarkStore
@@ -42,22 +49,20 @@ from streamfw.errors.publishes import caused
 from streamfw.message import Message, Outgoing, Unique
 from streamfw.util.cancellation import ended
 
-from .administration import SqlDeadLetters, read_status, read_waiting
+from .commands import SqlStandardQueues, SqlTableQueues
 from .database import Database, Session
-from .discarding import SqlDiscarding
+from .inserts import Inserts
 from .jobs import SqlRecords
 from .keyed_rows import KeyedRows
-from .layout import Layout, standard_layout
+from .layout import standard_layout
 from .lookout import OWN_POLL, Lookout
 from .marks import SqlMarks
 from .outbox import SqlRelays, SqlTracked
-from .own_administration import DeadRows, read_rows, read_tables
 from .own_layout import OwnLayout
 from .own_rows import OwnRows
 from .permits import SqlPermits
 from .queues import Queues, text_mistake
 from .rates import SqlRates
-from .retries import end_pauses, read_retries
 from .rows import SqlRows
 from .schedules import SqlSchedules
 from .schema import FORMAT
@@ -67,7 +72,6 @@ from .units import LeaseSource, SqlUnit
 
 __all__ = ["SqlConnection", "check_format", "name_mistakes"]
 
-_STANDARD: Final = " (standard table)"  # after a group that has moved to a table of the service
 _NOTE_READERS: Final = 60.0  # seconds
 _HELD: Final = "an open transaction has held this unique key for command_timeout: end it, or publish in it with using="
 
@@ -91,9 +95,9 @@ def name_mistakes(queues: Queues, subscription: Subscription) -> Iterator[str]:
 
 class SqlConnection(
     SqlSchedules,
-    SqlDiscarding,
     Administration,
     Retrying,
+    Discarding,
     Transactions,
     MarkStore,
     JobStore,
@@ -107,9 +111,10 @@ class SqlConnection(
 ):
     """A back end adds `begin`, which creates the tables, and `layout_of`. `lease` and `poll` are seconds."""
 
-    def __init__(self, database: Database, lease: float, poll: float, max_body: int) -> None:
+    def __init__(self, database: Database, inserts: Inserts, lease: float, poll: float, max_body: int) -> None:
         self.database, self._lease, self._poll = database, lease, poll
         self.standard = Queues(database.dialect, max_body, self.wake)
+        self._inserts = self.standard.inserts = inserts
         self.closed = False
         self.sources: list[RowSource] = []
         self._readers: dict[Neighbour, StandardRows] = {}
@@ -145,11 +150,9 @@ class SqlConnection(
 
     async def read_table(self, table: QueueTable) -> None:
         """See `DatabaseGroups.read_table`."""
-        if (inserts := self.standard.inserts) is None:
-            raise BrokerRefused(f"this connection has no table {table.table!r}")
 
         async def look(session: Session) -> None:
-            await inserts.read_layout(session, table)
+            await self._inserts.read_layout(session, table)
 
         await self.database.read(look)
 
@@ -324,79 +327,50 @@ class SqlConnection(
 
     # --------------------------------------------------------- administration
 
+    @property
+    def _administration(self) -> DatabaseAdministration:
+        # It is made for each call, because a back end may replace `standard` in `begin`.
+        standard = SqlStandardQueues(self.database, self.standard)
+        tables = SqlTableQueues(self.database, self.standard, self._inserts, self.layout_of)
+        return DatabaseAdministration(self._inserts.routes, standard, tables, self.available)
+
     async def queues(self, subscriptions: Sequence[Subscription] = ()) -> Sequence[QueueStatus]:
         """See `Administration.queues`."""
-        found = {(one.name, one.group): one for one in await self.database.read(read_status)}
-        if (inserts := self.standard.inserts) is None:
-            return list(found.values())
-        readers = inserts.routes.readers(subscriptions)
-        for one in await self.database.read(lambda session: read_tables(session, inserts, readers, self.database.log)):
-            if (other := found.get((one.name, one.group))) is not None and one.group:
-                found[one.name, one.group + _STANDARD] = replace(other, group=one.group + _STANDARD)
-            elif other is not None:  # dead letters in both places
-                oldest = max(one.oldest or 0.0, other.oldest or 0.0)
-                one = replace(other, waiting=(one.waiting or 0) + (other.waiting or 0), oldest=oldest)
-            found[one.name, one.group] = one
-        return list(found.values())
+        return await self._administration.queues(subscriptions)
 
     async def registered_groups(self) -> Sequence[tuple[str, str]]:
-        """Return the name and group of each queue in the standard table, without reading messages."""
-        rows = await self.database.read(lambda session: session.rows("select queue, grp from streamfw_consumer", []))
-        return [(name, group) for name, group in rows]
+        """See `DatabaseAdministration.registered_groups`."""
+        return await self._administration.registered_groups()
 
     async def peek(self, subscription: Subscription, limit: int = 100) -> Sequence[Message]:
         """See `Administration.peek`."""
-        name, group = subscription.name, subscription.group
-        if (inserts := self.standard.inserts) is not None:
-            if (reader := inserts.routes.reader_for(subscription)) is not None:
-                return await self.database.read(partial(read_rows, inserts=inserts, reader=reader, limit=limit))
-            if not group and any(one.table.marks_dead for one in inserts.routes.dying_at(name)):
-                return await (await self.dead_letters(name)).list(limit)
-        return await self.database.read(lambda s: read_waiting(s, name, group.removesuffix(_STANDARD), limit))
+        return await self._administration.peek(subscription, limit)
 
-    async def _layout_for(self, session: Session, subscription: Subscription) -> tuple[Layout, bool]:
-        """Return the layout of a subscription's rows, and whether they are in the standard table."""
-        name, group = subscription.name, subscription.group
-        if (inserts := self.standard.inserts) is not None and (reader := inserts.routes.reader_for(subscription)):
-            return await inserts.read_layout(session, reader.table), False
-        groups = await self.standard.groups(session, name, create=False)
-        return standard_layout(self.database.dialect, groups.get(group.removesuffix(_STANDARD), 0)), True
+    async def dead_letters(self, name: str) -> DeadLetters:
+        """See `Administration.dead_letters`."""
+        self.check_open()
+        return await self._administration.dead_letters(name)
+
+    async def withdraw(self, name: str, group: str) -> int:
+        """See `Administration.withdraw`."""
+        return await self._administration.withdraw(name, group)
 
     async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
         """See `Retrying.retries`."""
-        reader = self.standard.inserts and self.standard.inserts.routes.reader_for(subscription)
-        holds = reader is not None and reader.ordered and subscription.retries_hold_key
-
-        async def work(session: Session) -> Sequence[RetryingMessage]:
-            layout, standard = await self._layout_for(session, subscription)
-            return await read_retries(session, layout, standard, subscription.name, limit, holds)
-
-        return await self.database.read(work)
+        return await self._administration.retries(subscription, limit)
 
     async def retry_now(self, subscription: Subscription, message_ids: Sequence[str]) -> int:
         """See `Retrying.retry_now`."""
-        layout, standard = await self.database.read(partial(self._layout_for, subscription=subscription))
-        count = await self.database.write(lambda session: end_pauses(session, layout, standard, set(message_ids)))
-        self.wake([subscription.name])
-        return count
+        return await self._administration.retry_now(subscription, message_ids)
+
+    def remove(self, subscription: Subscription, removal: Removal) -> AsyncIterator[Portion]:
+        """See `Discarding.remove`."""
+        return self._administration.remove(subscription, removal)
 
     async def stored_ids(self, name: str) -> set[str]:
         """Return the ids of the unfinished messages at a name, for `CallerUnit.witness`."""
         sql = "select message_id from streamfw_consumer c join streamfw_message m on m.consumer = c.id where queue = ?"
         return {row[0] for row in await self.database.rows(sql, [name])}
-
-    async def dead_letters(self, name: str) -> DeadLetters:
-        """See `Administration.dead_letters`."""
-        self.check_open()
-        letters, inserts = SqlDeadLetters(self.database, self.standard, name), self.standard.inserts
-        if inserts is None or not (readers := inserts.routes.dying_at(name)):
-            return letters
-        return TableLetters(letters, readers, partial(DeadRows, self.database, self.standard, inserts))
-
-    async def withdraw(self, name: str, group: str) -> int:
-        """See `Administration.withdraw`."""
-        group = group.removesuffix(_STANDARD)
-        return await self.database.write(lambda session: self.standard.withdraw(session, name, group))
 
     async def check(self) -> Health:
         """See `Connection.check`."""

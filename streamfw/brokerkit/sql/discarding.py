@@ -1,62 +1,24 @@
-"""Removes messages from the queues of a broker on plain SQL. The functions with a session are work; see `database`."""
+"""Removes messages from the standard table of a broker on plain SQL."""
 
 from __future__ import annotations
 
-from abc import abstractmethod
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from functools import partial
 
 from streamfw.broker import Subscription
 from streamfw.brokerkit import header_column
-from streamfw.brokerkit.own_tables.discarding import on_table
-from streamfw.contracts.administration import PORTION, Discarding, Portion, Removal
+from streamfw.contracts.administration import PORTION, Portion, Removal
 
 from .database import Database, Record, Session, slots
 from .layout import Layout, delete_messages
-from .own_discarding import remove_rows
-from .own_layout import OwnLayout
-from .queues import Queues, text_mistake
+from .queues import Queues
 from .unique_windows import UniqueWindows
 
-__all__ = ["SqlDiscarding"]
+__all__ = ["StandardRemoval"]
 
 
-class SqlDiscarding(Discarding):
-    """The part of a connection that removes messages."""
-
-    database: Database
-    standard: Queues
-
-    @abstractmethod
-    def wake(self, names: Iterable[str] | None = None) -> None:
-        """Let the sources of these names look for messages."""
-
-    @abstractmethod
-    async def _layout_for(self, session: Session, subscription: Subscription) -> tuple[Layout, bool]:
-        """Return the layout of a subscription's rows, and whether they are in the standard table."""
-
-    @abstractmethod
-    async def layout_of(self, subscription: Subscription) -> OwnLayout:
-        """Read and check a table of the service."""
-
-    async def remove(self, subscription: Subscription, removal: Removal) -> AsyncIterator[Portion]:
-        """See `Discarding.remove`. A pause is stored in its row, so the key is free with it."""
-        if text_mistake(subscription.name + subscription.group + (removal.message_id or "")):
-            return
-        inserts = self.standard.inserts
-        if inserts is None or (reader := inserts.routes.reader_for(subscription)) is None:
-            layout, _ = await self.database.read(partial(self._layout_for, subscription=subscription))
-            portions = _StandardRemoval(self.database, self.standard, subscription, removal, layout).portions()
-        else:
-            of_table = on_table(subscription, reader)
-            portions = remove_rows(self.database, self.standard, await self.layout_of(of_table), of_table, removal)
-        async for portion in portions:
-            self.wake([subscription.name, subscription.dead_letter or ""])
-            yield portion
-
-
-class _StandardRemoval:
-    """One removal from the standard table. It looks for rows without the lock for writing."""
+class StandardRemoval:
+    """One removal from the standard table. The search for rows only reads, so that other writers need not wait."""
 
     def __init__(
         self, database: Database, queues: Queues, subscription: Subscription, removal: Removal, layout: Layout
@@ -66,6 +28,7 @@ class _StandardRemoval:
         self._windows = UniqueWindows(database.dialect, subscription.name)
 
     async def portions(self) -> AsyncIterator[Portion]:
+        """Remove the messages, the newest first. Yield each portion after its transaction is committed."""
         layout, removal = self._layout, self._removal
         sql = f"select min(id), max(id) from {layout.by_order} where consumer = ?"
         ((first, last),) = await self._database.rows(sql, layout.values)

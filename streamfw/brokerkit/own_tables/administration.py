@@ -1,0 +1,200 @@
+"""The administration of a database, whose messages are in the standard table or in tables of the service.
+
+`DatabaseAdministration` decides which table serves a name and a group, and merges the answers of several tables. A back
+end supplies the statements, as a `StandardQueues` and a `TableQueues`.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from streamfw.contracts.administration import (
+    Administration,
+    DeadLetters,
+    Discarding,
+    Portion,
+    QueueStatus,
+    Removal,
+    Retrying,
+    RetryingMessage,
+)
+from streamfw.contracts.subscription import Subscription
+from streamfw.message import Message
+
+from .discarding import on_table
+from .letters import TableLetters
+from .routes import Reader, TableRoutes
+
+__all__ = ["DatabaseAdministration", "StandardQueues", "TableQueues"]
+
+# A group that has moved to a table of the service may have left a queue in the standard table. Commands show and accept
+# that queue under the name of the group with this suffix.
+_LEFT_IN_STANDARD: Final = " (standard table)"
+
+
+class StandardQueues(ABC):
+    """The statements for the queues in streamfw's standard table. They raise `BrokerError`."""
+
+    @abstractmethod
+    async def statuses(self) -> Sequence[QueueStatus]:
+        """Return the status of each group of each name."""
+
+    @abstractmethod
+    async def registered_groups(self) -> Sequence[tuple[str, str]]:
+        """Return the name and the group of each queue, without reading messages."""
+
+    @abstractmethod
+    async def peek(self, name: str, group: str, limit: int) -> Sequence[Message]:
+        """Return the first messages that no worker has. Delayed messages come last."""
+
+    @abstractmethod
+    async def retries(self, name: str, group: str, limit: int) -> Sequence[RetryingMessage]:
+        """Return the messages that wait for a retry."""
+
+    @abstractmethod
+    async def retry_now(self, name: str, group: str, message_ids: Sequence[str]) -> int:
+        """Make these retries due, and return their number."""
+
+    @abstractmethod
+    def remove(self, subscription: Subscription, group: str, removal: Removal) -> AsyncIterator[Portion]:
+        """Remove messages as `Discarding.remove` describes. `group` is the name under which the group is stored."""
+
+    @abstractmethod
+    def dead_letters(self, name: str) -> DeadLetters:
+        """Return the letters in the queue with this name."""
+
+    @abstractmethod
+    async def withdraw(self, name: str, group: str) -> int:
+        """Remove a group as `Administration.withdraw` describes, and return the number of its messages."""
+
+
+class TableQueues(ABC):
+    """The statements for the queues that are tables of the service. They raise `BrokerError`."""
+
+    @abstractmethod
+    async def statuses(self, readers: Sequence[Reader]) -> Sequence[QueueStatus]:
+        """Return the status of each reader. The rows that are marked as dead get a status with an empty group."""
+
+    @abstractmethod
+    async def peek(self, reader: Reader, limit: int) -> Sequence[Message]:
+        """Return the first rows that are not leased. Delayed rows come last."""
+
+    @abstractmethod
+    async def retries(self, reader: Reader, limit: int, hold_keys: bool) -> Sequence[RetryingMessage]:
+        """Return the rows that wait for a retry. With `hold_keys`, the later rows of their keys wait too."""
+
+    @abstractmethod
+    async def retry_now(self, reader: Reader, message_ids: Sequence[str]) -> int:
+        """Make these retries due, and return their number."""
+
+    @abstractmethod
+    def remove(self, subscription: Subscription, reader: Reader, removal: Removal) -> AsyncIterator[Portion]:
+        """End rows as the subscriber would end them. The source of the subscription is its table."""
+
+    @abstractmethod
+    def dead_rows(self, reader: Reader) -> DeadLetters:
+        """Return the rows that are marked as dead."""
+
+    def address_of(self, reader: Reader) -> str:
+        """Return the name by which the subscribers of a reader's table are woken."""
+        return reader.name
+
+    def check_withdrawal(self, reader: Reader) -> None:  # noqa: B027 - by default nothing is refused
+        """Raise `BrokerRefused` if the back end refuses to forget a group that reads a table of the service. Otherwise,
+        the queue that this group has left in the standard table is removed."""
+
+
+class DatabaseAdministration(Administration, Retrying, Discarding):
+    """Leads each command to the table that has the messages. `available` wakes the subscribers of a name."""
+
+    def __init__(
+        self, routes: TableRoutes, standard: StandardQueues, tables: TableQueues, available: Callable[[str], None]
+    ) -> None:
+        self._routes, self._standard, self._tables, self._available = routes, standard, tables, available
+
+    async def queues(self, subscriptions: Sequence[Subscription] = ()) -> Sequence[QueueStatus]:
+        """See `Administration.queues`."""
+        found = {(one.name, one.group): one for one in await self._standard.statuses()}
+        for in_table in await self._tables.statuses(self._routes.readers(subscriptions)):
+            name, group = in_table.name, in_table.group
+            in_standard = found.get((name, group))
+            if in_standard is None:
+                found[name, group] = in_table
+            elif group:
+                found[name, group] = in_table
+                found[name, group + _LEFT_IN_STANDARD] = replace(in_standard, group=group + _LEFT_IN_STANDARD)
+            else:
+                found[name, group] = _with_dead_rows(in_standard, in_table)
+        return list(found.values())
+
+    async def registered_groups(self) -> Sequence[tuple[str, str]]:
+        """Return the name and the group of each queue in the standard table, without reading messages."""
+        return await self._standard.registered_groups()
+
+    async def peek(self, subscription: Subscription, limit: int = 100) -> Sequence[Message]:
+        """See `Administration.peek`. Delayed messages come last."""
+        name = subscription.name
+        if (reader := self._routes.reader_for(subscription)) is not None:
+            return await self._tables.peek(reader, limit)
+        if not subscription.group and any(one.table.marks_dead for one in self._routes.dying_at(name)):
+            letters = await self.dead_letters(name)
+            return await letters.list(limit)
+        return await self._standard.peek(name, _stored(subscription.group), limit)
+
+    async def dead_letters(self, name: str) -> DeadLetters:
+        """See `Administration.dead_letters`."""
+        letters = self._standard.dead_letters(name)
+        if readers := self._routes.dying_at(name):
+            return TableLetters(letters, readers, self._tables.dead_rows)
+        return letters
+
+    async def withdraw(self, name: str, group: str) -> int:
+        """See `Administration.withdraw`."""
+        if (reader := self._routes.reader_of(name)) is not None and reader.group == group:
+            self._tables.check_withdrawal(reader)
+        return await self._standard.withdraw(name, _stored(group))
+
+    async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
+        """See `Retrying.retries`."""
+        if (reader := self._routes.reader_for(subscription)) is not None:
+            return await self._tables.retries(reader, limit, reader.ordered and subscription.retries_hold_key)
+        return await self._standard.retries(subscription.name, _stored(subscription.group), limit)
+
+    async def retry_now(self, subscription: Subscription, message_ids: Sequence[str]) -> int:
+        """See `Retrying.retry_now`."""
+        if (reader := self._routes.reader_for(subscription)) is not None:
+            count = await self._tables.retry_now(reader, message_ids)
+        else:
+            count = await self._standard.retry_now(subscription.name, _stored(subscription.group), message_ids)
+        self._available(subscription.name)
+        return count
+
+    async def remove(self, subscription: Subscription, removal: Removal) -> AsyncIterator[Portion]:
+        """See `Discarding.remove`."""
+        if (reader := self._routes.reader_for(subscription)) is not None:
+            portions = self._tables.remove(on_table(subscription, reader), reader, removal)
+            address = self._tables.address_of(reader)
+        else:
+            portions = self._standard.remove(subscription, _stored(subscription.group), removal)
+            address = subscription.name
+        async for portion in portions:
+            self._available(address)  # messages may have waited for the keys of the removed ones
+            if removal.letter is not None and subscription.dead_letter is not None:
+                self._available(subscription.dead_letter)
+            yield portion
+
+
+def _stored(group: str) -> str:
+    """Return the name under which the standard table stores a group that a command has named."""
+    return group.removesuffix(_LEFT_IN_STANDARD)
+
+
+def _with_dead_rows(letters: QueueStatus, rows: QueueStatus) -> QueueStatus:
+    """Return one status for the dead letters and the dead rows of the same name."""
+    waiting = (letters.waiting or 0) + (rows.waiting or 0)
+    oldest = max(letters.oldest or 0.0, rows.oldest or 0.0)
+    return replace(letters, waiting=waiting, oldest=oldest)
