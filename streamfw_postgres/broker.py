@@ -48,8 +48,7 @@ from .wal.setup import slot_mistakes
 
 __all__ = ["PARTS", "PostgresBroker", "migrate"]
 
-_OF_FEATURES = {part for feature in PostgresConnection.__mro__ for part in vars(feature).get("parts", ())}
-PARTS = (QUEUES, *sorted(_OF_FEATURES, key=lambda part: part.name))
+PARTS = (QUEUES, *sorted(PostgresConnection.parts, key=lambda part: part.name))
 """The features with tables."""
 
 _MAX_BODY = 16 * 1024 * 1024

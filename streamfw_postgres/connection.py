@@ -3,122 +3,119 @@
 from __future__ import annotations
 
 import asyncio
-import logging
-import secrets
-from collections.abc import Awaitable, Mapping, Sequence
-from typing import Any
-from weakref import WeakValueDictionary
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from typing import Any, ClassVar, Final
 
 import asyncpg
+from asyncpg.pool import PoolConnectionProxy
 
-from streamfw.broker import Connection, Health, Source, Subscription
+from streamfw.broker import Connection, DeadLetters, Health, QueueStatus, Source, Subscription, UnitOfWork
 from streamfw.brokerkit.combining import Combined
-from streamfw.brokerkit.leases.line import Line
 from streamfw.brokerkit.leases.suspects import Neighbour
-from streamfw.brokerkit.leases.term import term_of
 from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.brokerkit.own_tables.decoding import RowBodies
 from streamfw.brokerkit.own_tables.groups import DatabaseGroups
-from streamfw.brokerkit.own_tables.locked import LockedSource
 from streamfw.brokerkit.own_tables.routes import TableRoutes
-from streamfw.brokerkit.own_tables.source import RowSource
+from streamfw.contracts.administration import Detail, Finished, Portion, Removal, RetryingMessage
+from streamfw.contracts.limits import Rates, StoredPermits
 from streamfw.contracts.store.few_connections import FewConnections, Purpose
+from streamfw.contracts.store.jobs import Records
+from streamfw.contracts.store.marks import Marks
 from streamfw.contracts.store.outbox import Emitting
+from streamfw.contracts.store.relays import RelayRegistry
+from streamfw.contracts.store.sql import SqlStore
+from streamfw.contracts.store.tracked import TrackedMessages
 from streamfw.contracts.store.transactions import Transactions
-from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable, PublishError
+from streamfw.errors import BrokerClosed, BrokerError, PublishError
 from streamfw.features.shared.options import Shared
-from streamfw.message import Outgoing
-from streamfw_postgres.advisory.locks import AdvisoryLocks
-from streamfw_postgres.advisory.source import AdvisorySource
-from streamfw_postgres.consume.combined import Exchanges
-from streamfw_postgres.consume.first_groups import register_siblings
-from streamfw_postgres.consume.lease import LeaseSource
-from streamfw_postgres.consume.polling import Echo, Poller
-from streamfw_postgres.consume.queue_source import QueueSource
-from streamfw_postgres.consume.statements import Statements
-from streamfw_postgres.consume.transaction import PooledTransaction
-from streamfw_postgres.consume.upkeep import Upkeep
-from streamfw_postgres.publish.emit_slots import READY, EmitSlots
-from streamfw_postgres.publish.emitting import emit
-from streamfw_postgres.publish.in_transaction import TransactionPublisher
-from streamfw_postgres.publish.notifications import (
-    CHECK_EVERY,
-    CHECK_WITHIN,
-    Listener,
-    Notifier,
-    Wakes,
-    address_of,
-    channel_of,
-    shared_wakes,
-)
-from streamfw_postgres.publish.publisher import PostgresPublisher, failure
-from streamfw_postgres.publish.statements import statements_of
-from streamfw_postgres.rowlock.source import IDLE, RowLockSource
-from streamfw_postgres.rowlock.statements import LockStatements
-from streamfw_postgres.schema.identifiers import placed, quoted
-from streamfw_postgres.schema.migrate import migrated
-from streamfw_postgres.schema.migrations import check_version, current_version, refuse_read_only
-from streamfw_postgres.schema.queues import QUEUES
-from streamfw_postgres.sessions.database import Database
-from streamfw_postgres.sessions.dedicated import DedicatedConnection
-from streamfw_postgres.sessions.pool import HandlerPool
-from streamfw_postgres.sessions.shared import SessionPool, SharedConnection
-from streamfw_postgres.sessions.turns import IDLE as LISTENING
-from streamfw_postgres.store.lending import PostgresSqlStore
+from streamfw.features.shared.source import SharedSources
+from streamfw.features.sqs.contracts import Catalog
+from streamfw.message import Message, Outgoing
 
-from .history.tables import HISTORY, KEEP_SQL
+from .access import Access
+from .admin.administration import PostgresAdministration
+from .admin.explain import Explained
+from .admin.slot_commands import SlotCommands
+from .admin.slots import ListedSlot, SlotListing
+from .admin.standard_table import StandardTableCommands
+from .admin.status import Status
+from .consume.combined import Exchanges
+from .consume.transaction import PooledTransaction
+from .consume.upkeep import Upkeep
+from .feature import forwarding_to
 from .inbox.marks import PostgresMarkStore
+from .inbox.status import InboxStatus
 from .jobs.store import PostgresJobStore
-from .limits import QUICK, SLOW, pool_mistakes, room_warnings, subscription_mistakes
+from .limits import room_warnings
+from .log.options import Log
+from .log.reading import OpenLog
+from .log.table import LogTable
 from .outbox.relays import PostgresRelayStore
 from .outbox.tracked import PostgresTrackedStore
 from .own.inserts import TableInserts
 from .own.opening import OwnTables
 from .own.publishing import TablePublisher
 from .own.wakes import TABLE_WAKES
-from .queue import CONNECTIONS, Queue, form_of, history_of
+from .private import PSYCOPG
+from .publish.emit_slots import READY, EmitSlots
+from .publish.emitting import emit
+from .publish.encoding import Item
+from .publish.in_transaction import TransactionPublisher
+from .publish.publisher import PostgresPublisher, failure
+from .publish.statements import statements_of
 from .rates.store import PostgresRateStore
 from .scheduling.store import PostgresScheduleStore
+from .schema.migrations import Part
+from .sessions.database import Database
+from .sessions.dedicated import DedicatedConnection
+from .sessions.pool import HandlerPool
+from .sessions.shared import SharedConnection
 from .settings import Settings
+from .shared.journal import PostgresJournal
+from .shared.store import PostgresLogs
+from .sources import QueueSources
 from .sqs.store import PostgresSqsStore
+from .starting import check_direct_url, connect_or_release, open_schema, schema_health
+from .store.lending import BlockingPool
 from .unique.keys import PostgresUniqueMessages, UniqueKeys
 from .unique.tables import UNIQUE
+from .waking import Waking
 from .wal.change import LogSource
+from .wal.gaps import Gap
 from .wal.readers import LogReaders
 from .wal.rows import RowDecoder
 
 __all__ = ["PostgresConnection"]
 
-log = logging.getLogger("streamfw.postgres")
-_COPYING = 3600.0  # seconds that copying a backlog for the first groups may take
-
-
-def _addresses(subscription: Subscription) -> set[str]:
-    """Return the names in notifications that concern a subscription."""
-    name, table = subscription.name, subscription.source
-    return {name, address_of(table, name)} if isinstance(table, QueueTable) else {name}
-
-
-class PostgresConnection(
-    PostgresScheduleStore,
-    PostgresUniqueMessages,
-    PostgresMarkStore,
+_FEATURES: Final = (
+    PostgresAdministration,
     PostgresJobStore,
-    PostgresSqlStore,
-    PostgresTrackedStore,
-    PostgresSqsStore,
-    PostgresRelayStore,
+    PostgresLogs,
+    PostgresMarkStore,
     PostgresRateStore,
-    Transactions,
-    Emitting,
-    FewConnections,
-    DatabaseGroups,
-    Connection,
-):
-    """Created by `PostgresBroker`. Publishing, listening and renewing have a session each. All other statements share
-    a few, and transactional handlers have a pool."""
+    PostgresRelayStore,
+    PostgresScheduleStore,
+    PostgresSqsStore,
+    PostgresTrackedStore,
+    PostgresUniqueMessages,
+    SlotCommands,
+    StandardTableCommands,
+)
 
-    parts = frozenset({TABLE_WAKES})
+
+@forwarding_to(_FEATURES)
+class PostgresConnection(SqlStore, Transactions, Emitting, FewConnections, DatabaseGroups, SharedSources, Connection):
+    """Created by `PostgresBroker`. The connection itself publishes, begins transactions, and starts and closes its
+    members. It forwards all other calls to those members, and so also offers the contracts of its features.
+
+    Publishing, listening and the renewal of leases have a session each. All other statements share a few sessions, and
+    transactional handlers use `pool`. `Host` and `Publishing` describe what sources and transactions use.
+    """
+
+    parts: ClassVar[frozenset[Part]] = frozenset({TABLE_WAKES}).union(*(feature.parts for feature in _FEATURES))
+    """The tables that ``streamfw postgres migrate`` creates beside those of the queues."""
+    has_pool = True
+    peek_delivers: ClassVar[bool] = False
 
     def __init__(
         self,
@@ -129,64 +126,132 @@ class PostgresConnection(
         routes: TableRoutes | None = None,
         emit_slots: EmitSlots | None = None,
     ) -> None:
-        super().__init__(database)
-        self.settings = settings
+        self._database, self.settings = database, settings
+        self.routes = TableRoutes() if routes is None else routes
         self.emit_slots = emit_slots or EmitSlots(settings)
-        self.statements = Statements(settings.schema)
-        self.lock_statements = LockStatements(settings.schema)
         self.closed = False
+        self._access = access = Access(database, settings, self.check_open)
+        self._waking = waking = Waking(access)
+
+        self.statements, self.sessions = access.statements, access.quick
+        self.poller, self.address = waking.poller, waking.address
         self.pool = HandlerPool(
             database.connect, settings.pool_size, settings.isolation, settings.command_timeout, settings.dsn
         )
-        timeout = settings.command_timeout
-        self.sessions = SessionPool("claiming and settling", database.connect, QUICK, timeout)
-        self._slow = SessionPool("slow work", database.connect, SLOW, timeout)
-        self._renewing = SessionPool("renewing", database.connect, 1, timeout)
-        self.own_tables = own = OwnTables(self, database, row_bodies or {})
-        self.routes, self.inserts = TableRoutes() if routes is None else routes, TableInserts(settings.max_body)
-        self._into_tables = TablePublisher(self.inserts, own.sessions, self._published)
-        self._pools = self.sessions, self._slow, self._renewing, own.sessions, own.renewing
-        self._publishes = DedicatedConnection("publishing", database.connect, timeout)
-        self._roles = [self._publishes]
-        self._sources: list[QueueSource | RowSource] = []
-        self._log = LogReaders(self, database, row_decoders or {})
-        self.looking = self.shared("looking at whole queues", timeout)
-        self.poller = Poller(self.shared("polling"), settings.schema, settings.poll)
-        self._table_echo = Echo(self._wake_tables, settings.poll)
+        self.looking = access.shared("looking at whole queues", settings.command_timeout)
         self.exchanges = Exchanges(self.sessions, self.statements, self.poller)
-        self.upkeep = Upkeep(self._renewing, self.looking, self.statements)
-        self._purpose: Purpose | None = None
-        self._create_publishers()
+        self.upkeep = Upkeep(access.renewing, self.looking, self.statements)
+        self.own_tables = OwnTables(self, database, row_bodies or {})
+        self._table_pools = self.own_tables.sessions, self.own_tables.renewing
+
+        self._logs = PostgresLogs(access, waking, self.ensure_queue)
+        self._sources = QueueSources(self, access, waking, self.own_tables, self._logs)
+        self.log_tables, self.lock_statements = self._logs.log_tables, self._sources.lock_statements
+        self._wal = LogReaders(access, database, row_decoders or {})
+        self._opening_wal = asyncio.Lock()
+
+        self.inserts = TableInserts(settings.max_body)
+        self._into_tables = TablePublisher(self.inserts, self.own_tables.sessions, waking.published)
         self._emitted: dict[str, Combined[Outgoing, PublishError | None]] = {}
-        self._wakes = Wakes()
-        self._channel = channel_of(settings.schema)
-        self._line, self.address = Line(), secrets.randbits(30) | 1
-        self._listener: Listener | None = None
-        self._opening = asyncio.Lock()
-        self._subscribing = WeakValueDictionary[str, asyncio.Lock]()
+        self._create_publishers()
+
+        self._schedules = PostgresScheduleStore(access, waking, self.ensure_queue)
+        self._unique_messages = PostgresUniqueMessages(access, waking.available)
+        self._inbox = PostgresMarkStore(access)
+        self._jobs = PostgresJobStore(access)
+        self._tracked = PostgresTrackedStore(access)
+        self._relays = PostgresRelayStore(access, waking.available)
+        self._rates = PostgresRateStore(access)
+        self._sqs = PostgresSqsStore(access, self._logs)
+        self._administration = PostgresAdministration(
+            access, self.routes, self.own_tables, self._logs, waking.available, self.publish
+        )
+        self._standard_table = StandardTableCommands(access, self.routes, waking.available)
+        self._slots = SlotCommands(access, self._wal)
 
     def _create_publishers(self) -> None:
-        settings = self.settings
-        self._notifier = Notifier(self._publishes, settings.schema)
-        self._publisher = PostgresPublisher(
-            self._publishes,
-            self.shared("registering a queue"),
-            statements_of(settings.schema),
-            settings.max_body,
-            self._published,
-        )
-        self._publisher.logs, self._publisher.append_to_log = self.log_tables, self.append_to_log
-        self._unique = UniqueKeys(self._publishes, statements_of(settings.schema), settings)
+        role, settings = self._access.publishing, self.settings
+        statements, registering = statements_of(settings.schema), self._access.shared("registering a queue")
+        self._publisher = PostgresPublisher(role, registering, statements, settings.max_body, self._waking.published)
+        self._publisher.logs, self._publisher.append_to_log = self.log_tables, self._logs.append_to_log
+        self._unique = UniqueKeys(role, statements, settings)
+
+    # ---------------------------------------------------- beginning and ending
 
     def use_few_connections(self, purpose: Purpose) -> None:
         """See `FewConnections`. One session is shared, one is for transactions, and one publishes or listens."""
-        self._purpose, self.transaction_turn = purpose, asyncio.Lock()
-        self.sessions.share_one_session(self._slow, self._renewing)
+        self.transaction_turn = asyncio.Lock()
+        self._access.use_few_sessions(purpose)
         self.own_tables.sessions.share_one_session()
         if purpose == "relaying":
-            self._publishes.terminate()
-            self._publishes = self.shared("publishing", self.settings.command_timeout)
+            self._waking.follow_publishing_role()
             self._create_publishers()
+
+    async def begin(self) -> None:
+        """See `Connection.begin`. Starts an embedded server, and checks or updates the schema."""
+        await self._database.start()
+        identity = await open_schema(self._access, bool(self.routes))
+        self._waking.share_with_other_apps(identity)
+
+    async def expect(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
+        """See `Connection.expect`."""
+        self.check_open()
+        self._wal.expect(subscriptions)
+        self._database.needs_primary = True
+        role, purpose = self._access.publishing, self._access.purpose
+        warnings = [] if self.pooled else await room_warnings(role, subscriptions, self.settings, purpose is not None)
+        if purpose == "twin" and not role.busy:
+            role.terminate()  # it connects again when it is used
+        # An app that runs none of these subscribers may only have the right to publish.
+        if any(not one.elsewhere for one in subscriptions):
+            await role.fetch(self.statements.orphans)
+            await connect_or_release(self._access, self.upkeep.role, self._table_pools)
+            warnings += await check_direct_url(self._access)
+            await self._sources.register_together(subscriptions)
+            self._unique.start_sweeping()
+        return warnings
+
+    async def check(self) -> Health:
+        """See `Connection.check`."""
+        self.check_open()
+        return await schema_health(self._access)
+
+    def locked_out(self) -> str | None:
+        """See `Connection.locked_out`."""
+        return self._database.locked_out or self._database.direct.locked_out
+
+    def check_open(self) -> None:
+        """Raise `BrokerClosed` after `close`."""
+        if self.closed:
+            raise BrokerClosed("the connection to Postgres was closed")
+
+    async def close(self) -> None:
+        """See `Connection.close`. Finishes publishing first, and stops an embedded server last."""
+        if self.closed:
+            return
+        try:
+            await self._close()
+        finally:
+            await self._database.stop()
+
+    async def _close(self) -> None:
+        await self._publisher.close(seconds=2.0)
+        sources = (*self._sources.opened, *self._wal.sources)
+        await asyncio.gather(self.close_shared(), *(source.close() for source in sources))
+        self.closed = True
+        await self._waking.close()
+        self._sources.stop_looking()
+        await self.poller.close()
+        await self.exchanges.close()
+        await self.pool.close()
+        await self._wal.close()
+        for pool in self._table_pools:
+            pool.close()
+        await self._access.close()
+        await self._unique.close()
+        await asyncio.sleep(0)  # lets the event loop close the sockets of the terminated sessions
+
+    # ---------------------------------------------------------------- sessions
 
     def dedicated(
         self,
@@ -195,16 +260,20 @@ class PostgresConnection(
         session: dict[str, str] | None = None,
         database: Database | None = None,
     ) -> DedicatedConnection:
-        """See `Feature.dedicated`. It connects when it is first used. `session`: its session settings.
-        `database`: where to, if not to the primary."""
-        connect = (database or self._database).connect_direct
-        role = DedicatedConnection(name, connect, timeout or self.settings.command_timeout, session)
-        self._roles.append(role)
-        return role
+        """See `Access.dedicated`."""
+        return self._access.dedicated(name, timeout, session, database)
 
     def shared(self, name: str, timeout: float | None = None) -> SharedConnection:
-        """See `Feature.shared`."""
-        return SharedConnection(name, self.sessions if timeout is None else self._slow, timeout)
+        """See `Access.shared`."""
+        return self._access.shared(name, timeout)
+
+    async def leave(self, role: DedicatedConnection) -> None:
+        """See `Access.leave`."""
+        await self._access.leave(role)
+
+    async def require(self, part: Part) -> None:
+        """See `Access.require`."""
+        await self._access.require(part)
 
     @property
     def pooled(self) -> bool:
@@ -213,119 +282,35 @@ class PostgresConnection(
 
     @property
     def publishing(self) -> DedicatedConnection:
-        """The connection that publishes. An app without handlers may have no other."""
-        return self._publishes
-
-    async def leave(self, role: DedicatedConnection) -> None:
-        """Close a connection that is no longer needed."""
-        self._roles.remove(role)
-        await role.close()
+        """The session that publishes. It may be the only one of an app without handlers."""
+        return self._access.publishing
 
     @property
     def sent(self) -> int:
-        """The number of statements sent on all connections."""
-        return sum(role.statements for role in self._roles) + sum(pool.statements for pool in self._pools)
+        """The number of statements sent on all sessions."""
+        return self._access.sent + sum(pool.statements for pool in self._table_pools)
 
-    async def begin(self) -> None:
-        """See `Connection.begin`. Starts an embedded server, and checks or updates the schema."""
-        schema = self.settings.schema
-        await self._database.start()
-        if self.settings.migrates:
-            await migrated(self._database.connect, schema, QUEUES, tries=1)  # the app tries again
-            if self.routes:
-                await migrated(self._database.connect, schema, TABLE_WAKES, tries=1)
-
-        async def look(connection: asyncpg.Connection) -> tuple[object, ...]:
-            await refuse_read_only(connection)
-            version, compatible = await current_version(connection, schema, QUEUES)
-            check_version(version, compatible, schema, QUEUES.newest)
-            return await self._identity(connection)
-
-        identity = await self._publishes.run(look)
-        self._wakes = shared_wakes(schema, *identity)
-
-    async def _identity(self, connection: asyncpg.Connection) -> tuple[object, ...]:
-        """Identify the schema and its database, so that several apps in a process can share notifications."""
-        row = await connection.fetchrow(
-            f"select d.oid, current_setting('port'), m.applied_at from pg_database d, {quoted(self.settings.schema)}"
-            ".migration m where d.datname = current_database() order by m.version limit 1"
-        )
-        return tuple(row or ())
-
-    async def expect(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
-        """See `Connection.expect`."""
-        self.check_open()
-        self._log.expect(subscriptions)
-        self._database.needs_primary = True
-        few = self._purpose is not None
-        warnings = [] if self.pooled else await room_warnings(self._publishes, subscriptions, self.settings, few)
-        if self._purpose == "twin" and not self._publishes.busy:
-            self._publishes.terminate()  # it connects again when it is used
-        if any(not one.elsewhere for one in subscriptions):  # others may only have the right to publish
-            await self._publishes.fetch(self.statements.orphans)
-            await self._connect_or_release()
-            warnings += await self._check_direct()
-            await register_siblings(self.shared("registering groups", _COPYING), self.settings.schema, subscriptions)
-            self._unique.start_sweeping()
-        return warnings
-
-    async def _connect_or_release(self) -> None:
-        """Open the sessions that subscribers cannot do without. Apps that kept some would block each other."""
-        try:
-            await self.upkeep.role.connect()
-            await self.shared("starting").connect()
-        except BrokerUnavailable as error:
-            if not isinstance(error.__cause__, asyncpg.TooManyConnectionsError):
-                raise
-            self._publishes.terminate()
-            for pool in self._pools:
-                pool.end_idle()
-            raise BrokerUnavailable(
-                f"{error}. This app needs at least 3 connections, and has released those that it had: raise "
-                "max_connections or the connection limit of the role, or use a pooler"
-            ) from error
-
-    async def _check_direct(self) -> list[str]:
-        """Return warnings about the way for notifications. Raises `BrokerRefused` for a wrong `direct_url`."""
-        polls = f"messages of other processes are found by the poll, every {self.settings.poll:g} s"
-        if self.settings.direct_url is None:
-            return [f"LISTEN needs a session, which the pooler does not give: {polls}; set direct_url"] * self.pooled
-        ours, role = await self._publishes.run(self._identity), self.dedicated("direct_url")
-        try:
-            same = await role.run(self._identity) == ours
-        except BrokerUnavailable as error:
-            return [f"{error}: until it works, {polls}"]
-        except BrokerRefused as error:
-            if not isinstance(error.__cause__, asyncpg.UndefinedTableError):
-                raise
-            same = False
-        finally:
-            await self.leave(role)
-        if not same:
-            raise BrokerRefused("Postgres: direct_url leads to another database than url: give both the same one")
-        return []
-
-    # ---------------------------------------------------------------- sources
+    # ----------------------------------------------------------------- sources
 
     async def open(self, subscription: Subscription) -> Source:
         """See `Connection.open`."""
         if isinstance(subscription.source, Shared):
-            self._check(subscription)
+            self._sources.check(subscription)
             return await self.open_shared(subscription)
         if not isinstance(subscription.source, LogSource):
-            return await self._open(subscription)
-        async with self._opening:
-            source = await self._log.open(subscription)
+            return await self._sources.open(subscription)
+        async with self._opening_wal:
+            source = await self._wal.open(subscription)
         self.emit_slots.states[subscription.source.slot_of(subscription.group)] = READY
         return source
 
     async def create_group(self, subscription: Subscription, among: Sequence[Subscription]) -> str | None:
-        """See `Connection.create_group`. One slot may serve subscriptions of several names."""
+        """See `Connection.create_group`. One replication slot may serve subscriptions of several names."""
         self.check_open()
         if not isinstance(subscription.source, LogSource):
             return await super().create_group(subscription, among)
-        async with self._opening:
-            await self._log.create_slots(subscription, among)
+        async with self._opening_wal:
+            await self._wal.create_slots(subscription, among)
         self.emit_slots.states[subscription.source.slot_of(subscription.group)] = READY
         return None
 
@@ -339,137 +324,38 @@ class PostgresConnection(
 
     async def register_group(self, subscription: Subscription, siblings: Sequence[Subscription]) -> None:
         """See `DatabaseGroups.register_group`."""
-        await register_siblings(self.shared("registering groups", _COPYING), self.settings.schema, siblings)
+        await self._sources.register_together(siblings)
         if isinstance(subscription.source, Shared):
             await self.create_shared(subscription)
         else:
-            await self._subscribe(subscription)
+            await self._sources.subscribe(subscription)
 
-    def _check(self, subscription: Subscription) -> None:
-        self.check_open()
-        if mistakes := subscription_mistakes(subscription, self.settings) + self._too_few(subscription):
-            raise BrokerRefused(f"{subscription!r}: {'; '.join(mistakes)}")
-
-    async def _open(self, subscription: Subscription) -> Source:
-        self._check(subscription)
-        source: QueueSource | RowSource
-        where = self._channel  # the locks of lines belong to the whole database
-        if isinstance(subscription.source, QueueTable):
-            source = await self.own_tables.source(subscription, subscription.source)
-            where += f" {self.own_tables.oids[subscription.source.table]}"
-        else:
-            source = self._source(subscription, await self._subscribe(subscription))
-        self._check(subscription)  # others have opened meanwhile
-        self._sources.append(source)
-        try:
-            await source.begin()
-        except BaseException:
-            await source.close()
-            raise
-        for address in _addresses(subscription):
-            self._wakes.add(address, source)
-        if subscription.ordered_by is None and subscription.permits is None:  # others cannot stand in for those
-            self._line.add(source, where)
-        self._listen()
-        return source
-
-    async def _subscribe(self, subscription: Subscription) -> int:
-        names = subscription.name, subscription.group, subscription.dead_letter
-        async with self._subscribing.setdefault(
-            subscription.name, asyncio.Lock()
-        ):  # the first group gets what was kept
-            await self.leave_log(subscription.name, subscription.group)
-            consumer: int = await self.shared("subscribing").value(self.statements.subscribe, *names)
-        if (history := history_of(subscription)) is not None:
-            await self.require(HISTORY)
-            await self._publishes.fetch(placed(KEEP_SQL, self.settings.schema), history.days)
-        return consumer
-
-    def _source(self, subscription: Subscription, consumer: int) -> QueueSource:
-        queue = subscription.source if isinstance(subscription.source, Queue) else Queue(subscription.name)
-        lease = float(queue.lease if queue.lease is not None else self.settings.lease)
-        if form_of(subscription, self.settings.form) == "rowlock":
-            connections = queue.connections or CONNECTIONS
-            return RowLockSource(self, subscription, consumer, lease, self.lock_statements, connections)
-        if form_of(subscription, self.settings.form) == "advisory":
-            locks = AdvisoryLocks(subscription, self._database.connect_direct, self.sessions, max(lease, IDLE))
-            return AdvisorySource(self, subscription, consumer, lease, locks)
-        return LeaseSource(self, subscription, consumer, term_of(lease))
-
-    def _too_few(self, subscription: Subscription) -> list[str]:
-        """Check that the pool is large enough for all transactional handlers with row locks, because each holds a
-        connection while it runs."""
-        if not subscription.transactional or form_of(subscription, self.settings.form) != "rowlock":
-            return []
-        opened = [s.subscription for s in self._sources if isinstance(s, RowLockSource | LockedSource)]
-        return pool_mistakes([*opened, subscription], self.settings.pool_size)
-
-    def _listen(self) -> None:
-        if self._listener is None and not self._database.direct.pooled:
-            self._listener = Listener(
-                self.dedicated("listening", max(self.settings.command_timeout, CHECK_WITHIN), LISTENING),
-                (f"{self._channel}_line", self._channel, f"{self._channel}_{self.address}"),
-                min(self.settings.poll, CHECK_EVERY),
-                self._wakes,
-                self._line,
-                self._is_own,
-                self._clock_turned_back,
-                self._crowded,
-            )
-        if self._listener is not None:
-            self._listener.start()
+    def forget(self, source: Neighbour) -> None:
+        """See `Home.forget`."""
+        self._sources.forget(source)
 
     @property
     def is_notified(self) -> bool:
         """See `Host.is_notified`."""
-        return self._listener is not None and self._listener.listening.is_set()
-
-    def _crowded(self) -> None:
-        self.poller.crowded()
-        if self.own_tables.oids:
-            self._table_echo.begin()
-
-    def _wake_tables(self) -> None:
-        for source in self._sources:
-            if isinstance(source.subscription.source, QueueTable) and source not in self._line.asleep:
-                source.wake()
-
-    def _is_own(self, pid: int) -> bool:
-        return pid == self._publishes.pid and not self.pooled and self._purpose != "relaying"
-
-    async def _clock_turned_back(self, seconds: float) -> None:
-        log.warning("the clock of the Postgres server was set back by %.0f s; leases are shortened by as much", seconds)
-        await self._publishes.count(self.statements.turned_back, seconds)
-
-    def forget(self, source: Neighbour) -> None:
-        """Note that a source was closed."""
-        for one in self._sources:
-            for address in _addresses(one.subscription) if one is source else ():
-                self._wakes.discard(address, source)
-                self._line.discard(one)
-        self._sources = [one for one in self._sources if one is not source]
+        listener = self._waking.listener
+        return listener is not None and listener.listening.is_set()
 
     def available(self, queue: str) -> None:
         """Wake the other subscribers of a queue, here and in other processes, because messages were given back."""
-        self._tell(queue, "d")
+        self._waking.tell(queue, "d")
 
     def committed(self, queue: str) -> None:
         """Wake the subscribers of a queue, because a transaction with messages for it was committed."""
-        self._tell(queue, "c")
+        self._waking.tell(queue, "c")
 
-    def _tell(self, queue: str, kind: str, here: bool = False, key: str | None = None) -> None:
-        if not self.closed:
-            self._wakes.wake(queue, kind)
-            self._notifier.note(queue, kind, here, key)
-
-    # ------------------------------------------------------------- publishing
+    # -------------------------------------------------------------- publishing
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `Connection.publish`. An accepted message is committed."""
         self.check_open()
         if self.routes:
             return await self.routes.divided(messages, self._publish_unique_or_not, self._into_tables.publish)
-        first = messages[0].unique if messages else None  # almost always the only one
+        first = messages[0].unique if messages else None  # most calls have one message
         if first is not None or (len(messages) > 1 and any(message.unique is not None for message in messages)):
             return await self._publish_unique(messages)
         return await self._publisher.publish(messages)
@@ -491,90 +377,265 @@ class PostgresConnection(
         return self._publish_unique(messages) if unique else self._publisher.publish(messages)
 
     async def _publish_unique(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
-        """Publish messages some of which have unique keys, one after another."""
+        """Publish messages one after another, because some of them have unique keys."""
         answers: list[PublishError | None] = []
         for message in messages:
             if message.unique is None:
                 answers += await self._publisher.publish([message]) or [None]
                 continue
             try:
-                await self.require(UNIQUE)
+                await self._access.require(UNIQUE)
                 answers.append(await self._unique.publish(message))
             except BrokerClosed:
                 raise
             except BrokerError as error:
                 answers.append(failure(message, error))
                 continue
-            self._published({message.name: message.delay > 0})
+            self._waking.published({message.name: message.delay > 0})
         return answers
 
     async def _fetch(self, sql: str, values: Sequence[Any]) -> Any:
-        return await self._publishes.value(sql, *values)
-
-    def _published(self, queues: dict[str, bool], keys: Mapping[str, str | None] = {}) -> None:
-        for queue, delayed in queues.items():  # "d" also finds when the next one is due
-            self._tell(queue, "d" if delayed else "n", queue in self._wakes, keys.get(queue))
-
-    def transaction_publisher(self) -> TransactionPublisher:
-        """Return a publisher for one handler's transaction."""
-        return TransactionPublisher(self)
+        return await self._access.publishing.value(sql, *values)
 
     async def ensure_queue(self, name: str) -> None:
-        """See `Feature.ensure_queue`."""
+        """Register a queue, so that messages to it are kept."""
         await self._publisher.register(name)
 
-    # ------------------------------------------------------------------ others
-
-    async def check(self) -> Health:
-        """See `Connection.check`."""
-        self.check_open()
-        schema = self.settings.schema
-        try:
-            version, compatible = await self._publishes.run(lambda c: current_version(c, schema, QUEUES))
-            check_version(version, compatible, schema, QUEUES.newest)
-        except BrokerClosed:
-            raise
-        except BrokerError as error:
-            return Health(False, str(error))
-        return Health(True, f"schema {schema!r} at version {version}")
-
-    def locked_out(self) -> str | None:
-        """See `Connection.locked_out`."""
-        return self._database.locked_out or self._database.direct.locked_out
+    # ------------------------------------------------------------ transactions
 
     def transaction(self) -> PooledTransaction:
         """See `Transactions.transaction`."""
         self.check_open()
         return PooledTransaction(self.pool, self.transaction_publisher(), self)
 
-    def check_open(self) -> None:
-        """See `Feature.check_open`."""
-        if self.closed:
-            raise BrokerClosed("the connection to Postgres was closed")
+    def transaction_publisher(self) -> TransactionPublisher:
+        """Return a publisher for one handler's transaction."""
+        return TransactionPublisher(self)
 
-    async def close(self) -> None:
-        """See `Connection.close`. Finishes publishing first, and stops an embedded server last."""
-        if self.closed:
-            return
-        try:
-            await self._close()
-        finally:
-            await self._database.stop()
+    def supplies(self, kind: type, pool: bool = False) -> bool:
+        """See `SqlStore.supplies`."""
+        kinds = (asyncpg.Pool, BlockingPool) if pool else (asyncpg.Connection, PoolConnectionProxy)
+        return issubclass(kind, kinds)
 
-    async def _close(self) -> None:
-        await self._publisher.close(seconds=2.0)
-        await asyncio.gather(self.close_shared(), *(source.close() for source in (*self._sources, *self._log.sources)))
-        self.closed = True
-        await self._notifier.close()
-        if self._listener is not None:
-            await self._listener.close()
-        self._table_echo.stop()
-        await self.poller.close()
-        await self.exchanges.close()
-        await self.pool.close()
-        await self._log.close()
-        for pool in self._pools:
-            pool.close()
-        await asyncio.gather(*(role.close() for role in self._roles))
-        await self._unique.close()
-        await asyncio.sleep(0)  # in which the sockets of terminated connections are closed
+    def driver_mistakes(self, driver: str) -> Sequence[str]:
+        """See `SqlStore.driver_mistakes`."""
+        return [PSYCOPG.problem] if driver == "psycopg" and PSYCOPG.problem else []
+
+    async def lend_pool(self, blocking: bool) -> object:
+        """See `SqlStore.lend_pool`."""
+        pool = await self.pool.made()
+        return BlockingPool(pool) if blocking else pool
+
+    # --------------------------------------------------------- stored features
+
+    async def define_schedule(self, schedule: str, rule: str, now: float) -> str | None:
+        """See `ScheduleStore.define_schedule`."""
+        return await self._schedules.define_schedule(schedule, rule, now)
+
+    async def has_unfinished(self, name: str) -> bool:
+        """See `ScheduleStore.has_unfinished`."""
+        return await self._schedules.has_unfinished(name)
+
+    async def fired(self, schedule: str, now: float) -> float:
+        """See `ScheduleStore.fired`."""
+        return await self._schedules.fired(schedule, now)
+
+    async def fire(self, schedule: str, last: float, at: float, firings: Sequence[Outgoing]) -> bool:
+        """See `ScheduleStore.fire`."""
+        return await self._schedules.fire(schedule, last, at, firings)
+
+    async def cancel(self, name: str, *, message_id: str | None = None, unique_key: str | None = None) -> bool:
+        """See `UniqueMessages.cancel`."""
+        return await self._unique_messages.cancel(name, message_id=message_id, unique_key=unique_key)
+
+    async def reschedule(
+        self, name: str, delay: float, *, message_id: str | None = None, unique_key: str | None = None
+    ) -> bool:
+        """See `UniqueMessages.reschedule`."""
+        return await self._unique_messages.reschedule(name, delay, message_id=message_id, unique_key=unique_key)
+
+    def marks(self) -> Marks:
+        """See `MarkStore.marks`."""
+        return self._inbox.marks()
+
+    async def inbox(self) -> Sequence[InboxStatus]:
+        """See `PostgresMarkStore.inbox`."""
+        return await self._inbox.inbox()
+
+    async def prune_inbox(self, age: float) -> int:
+        """See `PostgresMarkStore.prune_inbox`."""
+        return await self._inbox.prune_inbox(age)
+
+    def jobs(self, unit: UnitOfWork | None = None) -> Records:
+        """See `JobStore.jobs`."""
+        return self._jobs.jobs(unit)
+
+    def tracked(self) -> TrackedMessages:
+        """See `TrackedStore.tracked`."""
+        return self._tracked.tracked()
+
+    def relays(self) -> RelayRegistry:
+        """See `RelayStore.relays`."""
+        return self._relays.relays()
+
+    async def rates(self) -> Rates:
+        """See `RateStore.rates`."""
+        return await self._rates.rates()
+
+    async def permits_of(self, name: str, group: str, source: object, parts: int | None) -> StoredPermits | None:
+        """See `PermitStore.permits_of`."""
+        return await self._rates.permits_of(name, group, source, parts)
+
+    async def sqs_catalog(self) -> Catalog:
+        """See `SqsStore.sqs_catalog`."""
+        return await self._sqs.sqs_catalog()
+
+    # ------------------------------------------------------- logs and journals
+
+    async def open_log(self, log: object, subscription: Subscription | None = None) -> OpenLog:
+        """See `Logs.open_log`."""
+        return await self._logs.open_log(log, subscription)
+
+    async def logs(self, name: str | None = None) -> list[LogTable]:
+        """See `PostgresLogs.logs`."""
+        return await self._logs.logs(name)
+
+    async def create_log(self, log: Log) -> LogTable:
+        """See `PostgresLogs.create_log`."""
+        return await self._logs.create_log(log)
+
+    async def drop_log(self, table: LogTable) -> None:
+        """See `PostgresLogs.drop_log`."""
+        await self._logs.drop_log(table)
+
+    async def leave_log(self, name: str, group: str) -> None:
+        """See `PostgresLogs.leave_log`."""
+        await self._logs.leave_log(name, group)
+
+    async def append_to_log(self, items: Sequence[Item]) -> bool:
+        """See `PostgresLogs.append_to_log`."""
+        return await self._logs.append_to_log(items)
+
+    def watch(self, name: str, woken: Callable[[], None], intake: int | None = None) -> Callable[[], None]:
+        """See `LogHost.watch`."""
+        return self._logs.watch(name, woken, intake)
+
+    async def open_journal(self, identity: str, group: str, create: bool = True) -> PostgresJournal:
+        """See `JournalStore.open_journal`."""
+        return await self._logs.open_journal(identity, group, create)
+
+    async def drop_journal(self, identity: str, group: str) -> None:
+        """See `JournalStore.drop_journal`."""
+        await self._logs.drop_journal(identity, group)
+
+    # ---------------------------------------------------------- administration
+
+    async def queues(self, subscriptions: Sequence[Subscription] = ()) -> Sequence[QueueStatus]:
+        """See `Administration.queues`."""
+        return await self._administration.queues(subscriptions)
+
+    async def registered_groups(self) -> Sequence[tuple[str, str]]:
+        """See `DatabaseAdministration.registered_groups`."""
+        return await self._administration.registered_groups()
+
+    async def count_delayed(self, subscription: Subscription) -> int | None:
+        """See `Administration.count_delayed`."""
+        return await self._administration.count_delayed(subscription)
+
+    def allow_estimates(self) -> None:
+        """See `Administration.allow_estimates`."""
+        self._administration.allow_estimates()
+
+    async def peek(self, subscription: Subscription, limit: int = 100) -> Sequence[Message]:
+        """See `Administration.peek`."""
+        return await self._administration.peek(subscription, limit)
+
+    async def dead_letters(self, name: str) -> DeadLetters:
+        """See `Administration.dead_letters`."""
+        return await self._administration.dead_letters(name)
+
+    async def withdraw(self, name: str, group: str) -> int:
+        """See `Administration.withdraw`."""
+        return await self._administration.withdraw(name, group)
+
+    async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
+        """See `Retrying.retries`."""
+        return await self._administration.retries(subscription, limit)
+
+    async def retry_now(self, subscription: Subscription, message_ids: Sequence[str]) -> int:
+        """See `Retrying.retry_now`."""
+        return await self._administration.retry_now(subscription, message_ids)
+
+    def removal_refusal(self, subscription: Subscription, removal: Removal) -> str | None:
+        """See `Discarding.removal_refusal`."""
+        return self._administration.removal_refusal(subscription, removal)
+
+    def remove(self, subscription: Subscription, removal: Removal) -> AsyncIterator[Portion]:
+        """See `Discarding.remove`."""
+        return self._administration.remove(subscription, removal)
+
+    async def pause(self, name: str, group: str | None = None) -> Sequence[str]:
+        """See `StandardTableCommands.pause`."""
+        return await self._standard_table.pause(name, group)
+
+    async def resume(self, name: str, group: str | None = None) -> Sequence[str]:
+        """See `StandardTableCommands.resume`."""
+        return await self._standard_table.resume(name, group)
+
+    async def history(
+        self, name: str, *, message_id: str | None = None, key: str | None = None, limit: int = 100
+    ) -> Sequence[Finished]:
+        """See `StandardTableCommands.history`."""
+        return await self._standard_table.history(name, message_id=message_id, key=key, limit=limit)
+
+    async def explain(self, name: str, group: str) -> Sequence[Explained]:
+        """See `StandardTableCommands.explain`."""
+        return await self._standard_table.explain(name, group)
+
+    async def status(self) -> Status:
+        """See `StandardTableCommands.status`."""
+        return await self._standard_table.status()
+
+    def refuse_table(self, name: str, doing: str, instead: str) -> None:
+        """See `StandardTableCommands.refuse_table`."""
+        self._standard_table.refuse_table(name, doing, instead)
+
+    async def slots(self) -> Sequence[ListedSlot]:
+        """See `SlotCommands.slots`."""
+        return await self._slots.slots()
+
+    async def slot_listing(self) -> SlotListing:
+        """See `SlotCommands.slot_listing`."""
+        return await self._slots.slot_listing()
+
+    async def drop_slot(self, name: str, *, on_primary: bool = False) -> None:
+        """See `SlotCommands.drop_slot`."""
+        await self._slots.drop_slot(name, on_primary=on_primary)
+
+    async def gaps(self, slot: str | None = None) -> Sequence[Gap]:
+        """See `SlotCommands.gaps`."""
+        return await self._slots.gaps(slot)
+
+    async def accept_gaps(self, gaps: Sequence[Gap]) -> None:
+        """See `SlotCommands.accept_gaps`."""
+        await self._slots.accept_gaps(gaps)
+
+    async def log_groups(self, subscriptions: Sequence[Subscription]) -> Sequence[QueueStatus]:
+        """See `SlotCommands.log_groups`."""
+        return await self._slots.log_groups(subscriptions)
+
+    async def details(self, subscriptions: Sequence[Subscription] = ()) -> Sequence[Detail]:
+        """See `SlotCommands.details`."""
+        return await self._slots.details(subscriptions)
+
+    async def prepare_log(self, subscriptions: Sequence[Subscription], plan: bool = False) -> Sequence[str]:
+        """See `SlotCommands.prepare_log`."""
+        return await self._slots.prepare_log(subscriptions, plan)
+
+    async def reshard(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
+        """See `SlotCommands.reshard`."""
+        return await self._slots.reshard(subscriptions)
+
+    async def copy_again(self, table: str) -> Sequence[str]:
+        """See `SlotCommands.copy_again`."""
+        return await self._slots.copy_again(table)

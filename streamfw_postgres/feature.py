@@ -1,83 +1,47 @@
-"""The base of the stored features, which a `PostgresConnection` consists of."""
+"""How a stored feature becomes a member of `PostgresConnection`.
+
+A feature is a class that implements contracts of the core. The connection has one instance of it, and forwards each
+method of those contracts to that instance. Callers therefore keep talking to the connection, and a subclass of the
+connection can override any of these methods.
+"""
 
 from __future__ import annotations
 
-import asyncio
-from abc import ABC, abstractmethod
-from typing import ClassVar
+from collections.abc import Callable, Iterable
+from typing import ClassVar, TypeVar
 
-from .consume.statements import Statements
-from .schema.migrate import require
+from streamfw.contracts.optional import Contract
+
 from .schema.migrations import Part
-from .sessions.database import Database
-from .sessions.dedicated import DedicatedConnection
-from .settings import Settings
 
-__all__ = ["PATIENT", "Feature"]
+__all__ = ["Feature", "forwarding_to"]
 
-PATIENT = 120.0  # seconds, because these statements read whole queues
+C = TypeVar("C", bound=type)
 
 
-class Feature(ABC):
-    """What a feature may use of the connection. `parts`: its tables, which ``streamfw postgres migrate`` creates."""
+class Feature:
+    """The base of the features. `parts` has the tables of a feature, which ``streamfw postgres migrate`` creates."""
 
     parts: ClassVar[frozenset[Part]] = frozenset()
-    settings: Settings
-    statements: Statements
-    _publishes: DedicatedConnection
 
-    def __init__(self, database: Database) -> None:
-        self._database = database
-        self._admin: DedicatedConnection | None = None
-        self._parts: set[str] = set()
-        self._requiring = asyncio.Lock()  # each migration opens a connection
 
-    @abstractmethod
-    async def leave(self, role: DedicatedConnection) -> None:
-        """Close a connection that is no longer needed."""
+def forwarding_to(features: Iterable[type[Feature]]) -> Callable[[C], C]:
+    """Return a decorator that makes a class offer each contract among the direct bases of these features.
 
-    @abstractmethod
-    def dedicated(
-        self,
-        name: str,
-        timeout: float | None = None,
-        session: dict[str, str] | None = None,
-        database: Database | None = None,
-    ) -> DedicatedConnection:
-        """Return a new connection that keeps its server process. Behind a pooler, it needs `direct_url`."""
+    The class is registered with the contract and does not derive from it. `isinstance`, `Contract.of` and
+    `Broker.offers` accept the class all the same. It inherits no defaults, so the decorator raises `TypeError` unless
+    the class itself defines each public name of the contract.
+    """
 
-    @abstractmethod
-    def shared(self, name: str, timeout: float | None = None) -> DedicatedConnection:
-        """Return a connection that takes a session of the process for each call. `timeout`: seconds, for slow work."""
+    def decorate(connection: C) -> C:
+        for contract in [base for feature in features for base in feature.__bases__]:
+            if issubclass(contract, Contract):
+                missing = [name for name in vars(contract) if not name.startswith("_") and name not in vars(connection)]
+                if missing:
+                    raise TypeError(
+                        f"{connection.__name__} must forward {contract.__name__}.{missing[0]} to its member"
+                    )
+                contract.register(connection)
+        return connection
 
-    @abstractmethod
-    def check_open(self) -> None:
-        """Raise `BrokerClosed` after `close`."""
-
-    @abstractmethod
-    def available(self, queue: str) -> None:
-        """Wake the subscribers of a queue."""
-
-    @abstractmethod
-    async def ensure_queue(self, name: str) -> None:
-        """Register a queue, so that messages to it are kept."""
-
-    @abstractmethod
-    def _published(self, queues: dict[str, bool]) -> None:
-        """Wake the subscribers of queues with new messages. True: some are delayed."""
-
-    async def require(self, part: Part) -> None:
-        """Check the tables of a feature, once per connection."""
-        self.check_open()
-        if part.name in self._parts:
-            return
-        async with self._requiring:
-            if part.name not in self._parts:
-                settings = self.settings
-                await require(self._patient(), self._database.connect, settings.schema, part, settings.migrates)
-                self._parts.add(part.name)
-
-    def _patient(self) -> DedicatedConnection:
-        if self._admin is None:
-            self._admin = self.shared("administration", PATIENT)
-        return self._admin
+    return decorate

@@ -1,151 +1,143 @@
-"""Administration of a Postgres broker, for operators and the command line."""
+"""The administration of a Postgres broker, which has log tables beside the queues that every database has.
+
+A name may be a log, and each of its groups either shares a reader of that log or has a queue. `PostgresAdministration`
+answers for the shared groups, and leaves all queues to the core's `DatabaseAdministration`.
+
+Each log also has a queue with the group `INTAKE`. Messages wait there until a reader moves them into the log, and
+delayed messages wait there until they are due.
+"""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+import shlex
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
-from functools import cached_property, partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
-from streamfw.broker import REPLY_PREFIX, DeadLetters, QueueStatus, Subscription
-from streamfw.brokerkit.own_tables.discarding import on_table
-from streamfw.brokerkit.own_tables.letters import TableLetters
+from streamfw.broker import DeadLetters, QueueStatus, Subscription
+from streamfw.brokerkit.own_tables.administration import DatabaseAdministration
 from streamfw.brokerkit.own_tables.routes import TableRoutes
-from streamfw.contracts.administration import (
-    Administration,
-    Detail,
-    Details,
-    Discarding,
-    Finished,
-    MessageHistory,
-    Pausing,
-    Portion,
-    Removal,
-    Retrying,
-    RetryingMessage,
-)
-from streamfw.errors import BrokerError, BrokerRefused
-from streamfw.message import Message
-from streamfw_postgres.feature import PATIENT, Feature
-from streamfw_postgres.history.reading import read_history
-from streamfw_postgres.history.tables import HISTORY
-from streamfw_postgres.publish.notifications import address_of
-from streamfw_postgres.schema.identifiers import placed
-from streamfw_postgres.sessions.dedicated import DedicatedConnection
-from streamfw_postgres.sessions.shared import SharedConnection
+from streamfw.contracts.administration import Administration, Discarding, Portion, Removal, Retrying, RetryingMessage
+from streamfw.contracts.logs import Removed
+from streamfw.errors import BrokerRefused, PublishError, Unsupported
+from streamfw.features.shared.discarding import SharedRemoval
+from streamfw.features.shared.handover import forget, mark_forgotten
+from streamfw.features.shared.inspection import inspecting, retries_in, status_of, waiting_in
+from streamfw.message import Message, Outgoing
+from streamfw_postgres.access import Access
+from streamfw_postgres.feature import Feature
+from streamfw_postgres.log.reading import OpenLog
+from streamfw_postgres.log.table import LogTable
+from streamfw_postgres.log.tables import INTAKE
+from streamfw_postgres.own.opening import OwnTables
+from streamfw_postgres.shared.store import PostgresLogs
 from streamfw_postgres.wal.change import LogSource
-from streamfw_postgres.wal.gaps import Gap, accept_gaps, read_gaps
-from streamfw_postgres.wal.handover import HANDOVERS, needs_with_surplus
-from streamfw_postgres.wal.publications import mend_writes
-from streamfw_postgres.wal.resharding import reshard
-from streamfw_postgres.wal.setup import DROP_SLOT_SQL, create, plans_of
-from streamfw_postgres.wal.slot_records import SLOTS, SlotRecords
-from streamfw_postgres.wal.table_copies import COPIES, REPEAT_SQL
 
-from .dead_letters import PostgresDeadLetters
-from .discarding import StandardRemoval
-from .explain import Explained, explain
-from .log_groups import read_log_groups
-from .own_discarding import remove_rows
-from .own_tables import DeadRows, end_row_pauses, read_retried_rows, read_rows, read_tables
-from .queues import end_orphaned_pauses, pause_groups, read_queues, read_waiting
-from .retries import end_pauses, read_retries
-from .shard_names import with_its_shards
-from .slots import ListedSlot, SlotListing, list_slots, slot_detail
-from .status import Status, read_status
-
-if TYPE_CHECKING:
-    from streamfw_postgres.own.opening import OwnTables
-    from streamfw_postgres.wal.readers import LogReaders
+from .commands import PostgresStandardQueues, PostgresTableQueues
 
 __all__ = ["PostgresAdministration"]
 
-_STANDARD: Final = " (standard table)"  # after a group that has moved to a table of the service
+# If a shared group and a queue have the same name and group, commands show and accept the former with this suffix.
+_BESIDE_QUEUE: Final = " (log)"
 
 
-class PostgresAdministration(Feature, Administration, Retrying, Discarding, Pausing, MessageHistory, Details):
-    """The administrative part of a `PostgresConnection`."""
+class PostgresAdministration(Feature, Administration, Retrying, Discarding):
+    """`publish` is that of the connection. A removal uses it to turn a message of a log into a dead letter."""
 
-    parts = frozenset({HISTORY, COPIES, SLOTS, HANDOVERS})
-    _estimates = False
-    _log: LogReaders
-    routes: TableRoutes
-    own_tables: OwnTables
+    def __init__(
+        self,
+        access: Access,
+        routes: TableRoutes,
+        own_tables: OwnTables,
+        logs: PostgresLogs,
+        available: Callable[[str], None],
+        publish: Callable[[Sequence[Outgoing]], Awaitable[Sequence[PublishError | None]]],
+    ) -> None:
+        self._access, self._logs, self._publish = access, logs, publish
+        tables = PostgresTableQueues(own_tables, routes, available)
+        self._standard = PostgresStandardQueues(access, routes, tables.role, available)
+        self._queues = DatabaseAdministration(routes, self._standard, tables, available)
 
-    @cached_property
-    def _on_tables(self) -> DedicatedConnection:
-        return SharedConnection("administration of own tables", self.own_tables.sessions, PATIENT)
-
-    def refuse_table(self, name: str, doing: str, instead: str) -> None:
-        """Raise `BrokerRefused` if the messages of `name` are rows of a service's table."""
-        if (reader := self.routes.reader_of(name)) is not None:
-            raise BrokerRefused(
-                f"Postgres: {name!r} is the service's own table {reader.table.table!r}, so streamfw cannot {doing}: "
-                f"{instead}"
-            )
-
-    async def dead_letters(self, name: str) -> DeadLetters:
-        """See `Administration.dead_letters`."""
-        self.check_open()
-        role = self._on_tables if self.routes else self._patient()
-        standard = PostgresDeadLetters(role, self.settings.schema, name, self.available, self.routes)
-        readers = self.routes.dying_at(name)
-        return TableLetters(standard, readers, partial(DeadRows, role, self.available)) if readers else standard
-
-    async def queues(self, subscriptions: Sequence[Subscription] = ()) -> Sequence[QueueStatus]:
-        """See `Administration.queues`. Rows that a claim has locked count as waiting."""
-        self.check_open()
-        standard = await read_queues(self._patient(), self.settings.schema, self._estimates)
-        found = {(one.name, one.group): one for one in standard}
-        for one in await read_tables(self._on_tables, self.routes, self.routes.readers(subscriptions)):
-            if (other := found.get((one.name, one.group))) is not None and one.group:
-                found[one.name, one.group + _STANDARD] = replace(other, group=one.group + _STANDARD)
-            elif other is not None:  # dead letters in both places
-                oldest = max(one.oldest or 0.0, other.oldest or 0.0)
-                one = replace(other, waiting=(one.waiting or 0) + (other.waiting or 0), oldest=oldest)
-            found[one.name, one.group] = one
-        return list(found.values())
-
-    async def registered_groups(self) -> Sequence[tuple[str, str]]:
-        """Return the name and group of each queue in the standard table, without reading messages."""
-        self.check_open()
-        rows = await self._patient().fetch(placed("select queue, grp from {schema}.consumer", self.settings.schema))
-        return [(name, group) for name, group in rows]
+    async def _log_of(self, name: str, group: str) -> LogTable | None:
+        """Return the log that a group reads. Return None if the name is no log, or if the group has a queue."""
+        for table in await self._logs.logs(name):
+            if group == INTAKE or not await self._logs.has_queue(name, group):
+                return table
+        return None
 
     def allow_estimates(self) -> None:
         """See `Administration.allow_estimates`."""
-        self._estimates = True
+        self._standard.allow_estimates()
+
+    async def registered_groups(self) -> Sequence[tuple[str, str]]:
+        """See `DatabaseAdministration.registered_groups`."""
+        self._access.check_open()
+        return await self._queues.registered_groups()
+
+    async def queues(self, subscriptions: Sequence[Subscription] = ()) -> Sequence[QueueStatus]:
+        """See `Administration.queues`. The intake of a log is replaced by the groups of that log."""
+        self._access.check_open()
+        found: list[QueueStatus] = []
+        queues = {(one.name, one.group): one for one in await self._queues.queues(subscriptions)}
+        for queue in queues.values():
+            if queue.group != INTAKE:
+                found.append(queue)
+                continue
+            for table in await self._logs.logs(queue.name):
+                with suppress(Removed):
+                    groups = await self._shared_groups(table)
+                    if not groups:
+                        found.append(await _status_without_groups(table))
+                    for one in groups:
+                        has_twin = (one.name, one.group) in queues
+                        found.append(replace(one, group=one.group + _BESIDE_QUEUE) if has_twin else one)
+        return found
+
+    async def _shared_groups(self, table: LogTable) -> list[QueueStatus]:
+        found = []
+        for group in await self._logs.groups_of(table):
+            with suppress(Removed):
+                async with inspecting(log := OpenLog(table), self._logs, group) as replica:
+                    status = await status_of(log, replica, group)
+                if await self._logs.is_sqs_queue(table, group):  # the clients of the SQS API are not counted
+                    status = replace(status, consumers=None, unread=None)
+                found.append(status)
+        return found
 
     async def peek(self, subscription: Subscription, limit: int = 100) -> Sequence[Message]:
-        """See `Administration.peek`. The messages that wait for their time come last."""
-        self.check_open()
-        name, group = subscription.name, subscription.group
-        if (reader := self.routes.reader_for(subscription)) is not None:
-            return await read_rows(self._on_tables, reader, limit)
-        if not group and any(one.table.marks_dead for one in self.routes.dying_at(name)):
-            return await (await self.dead_letters(name)).list(limit)
-        return await read_waiting(self._patient(), self.settings.schema, name, group.removesuffix(_STANDARD), limit)
+        """See `Administration.peek`. Delayed messages come last."""
+        group = subscription.group.removesuffix(_BESIDE_QUEUE)
+        if (table := await self._log_of(subscription.name, subscription.group)) is not None:
+            with suppress(Removed):
+                async with inspecting(log := OpenLog(table), self._logs, group) as replica:
+                    found = await waiting_in(log, replica, limit)
+                return [*found, *await self._queues.peek(Subscription(table.name, INTAKE), limit - len(found))]
+        return await self._queues.peek(subscription, limit)
+
+    async def dead_letters(self, name: str) -> DeadLetters:
+        """See `Administration.dead_letters`."""
+        if await self._logs.has_log(name):
+            raise BrokerRefused(
+                f"Postgres: {name!r} is a log, whose letters cannot be removed: see them with `streamfw peek`, "
+                "and move them with a subscriber or with StartMessageMoveTask of the SQS API"
+            )
+        return await self._queues.dead_letters(name)
 
     async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:
         """See `Retrying.retries`."""
-        self.check_open()
-        if (reader := self.routes.reader_for(subscription)) is not None:
-            return await read_retried_rows(self._on_tables, reader, limit, subscription.retries_hold_key)
-        group = subscription.group.removesuffix(_STANDARD)
-        return await read_retries(self._patient(), self.settings.schema, subscription.name, group, limit)
+        group = subscription.group.removesuffix(_BESIDE_QUEUE)
+        if (table := await self._log_of(subscription.name, subscription.group)) is not None:
+            with suppress(Removed):
+                async with inspecting(log := OpenLog(table), self._logs, group) as replica:
+                    return await retries_in(log, replica, limit)
+        return await self._queues.retries(subscription, limit)
 
     async def retry_now(self, subscription: Subscription, message_ids: Sequence[str]) -> int:
-        """See `Retrying.retry_now`."""
-        self.check_open()
-        name, group = subscription.name, subscription.group.removesuffix(_STANDARD)
-        if (reader := self.routes.reader_for(subscription)) is not None:
-            count = await end_row_pauses(self._on_tables, reader, message_ids)
-        else:
-            count = await end_pauses(self._patient(), self.settings.schema, name, group, message_ids)
-        self.available(name)
-        return count
+        """See `Retrying.retry_now`. The retries of a shared group are left as they are."""
+        self._access.check_open()
+        return await self._queues.retry_now(subscription, message_ids)
 
     def removal_refusal(self, subscription: Subscription, removal: Removal) -> str | None:
         """See `Discarding.removal_refusal`."""
@@ -158,153 +150,64 @@ class PostgresAdministration(Feature, Administration, Retrying, Discarding, Paus
 
     async def remove(self, subscription: Subscription, removal: Removal) -> AsyncIterator[Portion]:
         """See `Discarding.remove`."""
-        self.check_open()
-        name, group = subscription.name, subscription.group.removesuffix(_STANDARD)
-        if (reader := self.routes.reader_for(subscription)) is None:
-            portions = StandardRemoval(self._patient(), self.settings.schema, subscription, removal).portions(group)
+        if (table := await self._log_of(subscription.name, subscription.group)) is None:
+            portions = self._queues.remove(subscription, removal)
         else:
-            own = await self.own_tables.rows(on_table(subscription, reader), reader.table)
-            portions, name = remove_rows(self._on_tables, own, removal), address_of(reader.table, name)
+            portions = self._remove_from_log(table, subscription, removal)
         async for portion in portions:
-            self.available(name)
-            if removal.letter is not None and subscription.dead_letter is not None:
-                self.available(subscription.dead_letter)
             yield portion
 
-    async def history(
-        self, name: str, *, message_id: str | None = None, key: str | None = None, limit: int = 100
-    ) -> Sequence[Finished]:
-        """Return the latest finished messages of a queue with ``history=``."""
-        await self.require(HISTORY)
-        return await read_history(self._patient(), self.settings.schema, name, message_id, key, limit)
-
-    async def pause(self, name: str, group: str | None = None) -> Sequence[str]:
-        """Pause a group of a queue, or all groups, in every process. Return the paused groups.
-
-        Running handlers and messages that were already claimed are finished. Publishing continues. The pause lasts
-        until `resume`, also beyond a restart. Raises `BrokerError`.
-        """
-        return await self._pause(name, group, True)
-
-    async def resume(self, name: str, group: str | None = None) -> Sequence[str]:
-        """Let paused groups continue, in every process. Return their names. Raises `BrokerError`."""
-        return await self._pause(name, group, False)
-
-    async def _pause(self, name: str, group: str | None, paused: bool) -> Sequence[str]:
-        self.check_open()
-        self.refuse_table(name, "pause or resume it", "use App.pause in each process, or a condition in where=")
-        groups = await pause_groups(self._patient(), self.settings.schema, name, group, paused)
-        self.available(name)
-        return groups
-
-    async def explain(self, name: str, group: str) -> Sequence[Explained]:
-        """Execute the statements of a subscriber for up to 100 messages, undo everything, and return their plans.
-        Raises `BrokerError`."""
-        self.check_open()
-        return await explain(self._patient(), self.statements, self.settings.schema, name, group)
-
-    async def slots(self) -> Sequence[ListedSlot]:
-        """Return the replication slots of the server, also those of other programs. With ``log_host=``, those of the
-        standby and then those of the primary. Raises `BrokerError`."""
-        listing = await self.slot_listing()
-        if listing.standby.error is not None:
-            raise listing.standby.error
-        return listing.slots
-
-    async def slot_listing(self) -> SlotListing:
-        """Return what can be seen of `slots` and `gaps`, also while the standby is down. Raises `BrokerError`."""
-        self.check_open()
-        return await list_slots(self._log.server(self._patient()), await self.gaps())
-
-    async def gaps(self, slot: str | None = None) -> Sequence[Gap]:
-        """Return the gaps that nobody has accepted: of this database's slots, or of one `slot` and its other shards.
-        Raises `BrokerError`."""
-        self.check_open()
-        records = SlotRecords(self._patient(), self.settings.schema)
-        gaps = await read_gaps(records)
-        if slot is None:
-            return gaps
-        names = await with_its_shards(self._patient(), slot, [record.slot for record in await records.read()])
-        return [gap for gap in gaps if gap.slot in names]
-
-    async def accept_gaps(self, gaps: Sequence[Gap]) -> None:
-        """Accept these results of `gaps`. Running apps notice it within 10 seconds. Raises `BrokerError`."""
-        self.check_open()
-        await accept_gaps(self._patient(), self.settings.schema, gaps)
-
-    async def log_groups(self, subscriptions: Sequence[Subscription]) -> Sequence[QueueStatus]:
-        """Return the status of those subscriptions that read the write-ahead log. Raises `BrokerError`."""
-        if not any(isinstance(one.source, LogSource) for one in subscriptions):
-            return ()
-        return await read_log_groups(self._log.server(self._patient()), subscriptions, await self.gaps())
-
-    async def details(self, subscriptions: Sequence[Subscription] = ()) -> Sequence[Detail]:
-        """See `Details.details`: all replication slots, because any of them can fill the server's disk."""
-        return [slot_detail(await self.slot_listing())]
-
-    async def drop_slot(self, name: str, *, on_primary: bool = False) -> None:
-        """Drop a replication slot that nobody reads. Its reader misses all changes until it has a new one.
-        `on_primary`: also with ``log_host=``. Raises `BrokerError`."""
-        self.check_open()
-        server = self._log.server(self._patient())
-        await (server.primary if on_primary else server.reader).fetch(DROP_SLOT_SQL, name)
-
-    async def prepare_log(self, subscriptions: Sequence[Subscription], plan: bool = False) -> Sequence[str]:
-        """Create the slots and publications that these subscriptions to `Wal` need, and return the SQL. With `plan`,
-        only return it. Raises `BrokerError`."""
-        self.check_open()
-        sources = [(one.source, one.group) for one in subscriptions if isinstance(one.source, LogSource)]
-        server = self._log.server(self._patient())
-        needs = await needs_with_surplus(server, plans_of(sources))
-        if needs and not plan:
-            with suppress(BrokerError):  # the record warns that it is not stored
-                await self.require(SLOTS)
-        statements = [statement for one in needs for statement in one.statements]
-        if plan:
-            return statements + [one.publication.mend for one in needs if one.publication.mend]
-        for one in needs:
-            await create(server, one)
-        for place, one in enumerate(needs):
-            if one.publication.mend is not None:
-                after = await server.primary.run(partial(mend_writes, one.plan))
-                needs[place] = replace(one, publication=replace(one.publication, broken=after.broken))
-                if after.mend is None:
-                    statements.append(one.publication.mend)
-        await self._log.after_preparing(server, needs)
-        return statements
-
-    async def reshard(self, subscriptions: Sequence[Subscription]) -> Sequence[str]:
-        """Give the slots of these subscriptions to `Wal` the number of shards that they ask for, and return the SQL.
-        Processes with the old number stop, and no change is lost. Raises `BrokerError`."""
-        for part in (SLOTS, HANDOVERS):
-            await self.require(part)
-        sources = [(one.source, one.group) for one in subscriptions if isinstance(one.source, LogSource)]
-        role = self.dedicated("changing the number of shards")
-        try:
-            return await reshard(self._log.server(role), sources)
-        finally:
-            await self.leave(role)
-
-    async def copy_again(self, table: str) -> Sequence[str]:
-        """Deliver the existing rows of a table again, to all subscribers with ``Wal(.., snapshot=True)``. Return their
-        slots. Raises `BrokerError`."""
-        await self.require(COPIES)
-        return [row[0] for row in await self._patient().fetch(placed(REPEAT_SQL, self.settings.schema), None, table)]
-
-    async def status(self) -> Status:
-        """Return depth, age and health of every queue. Reads the index entries of all messages, so do not call it
-        often."""
-        self.check_open()
-        return await read_status(self._patient(), self.settings.schema)
+    async def _remove_from_log(
+        self, table: LogTable, subscription: Subscription, removal: Removal
+    ) -> AsyncIterator[Portion]:
+        name, group = subscription.name, subscription.group.removesuffix(_BESIDE_QUEUE)
+        if group == INTAKE:
+            raise Unsupported(
+                f"Postgres cannot {removal.step} in the log {name!r}, which has no group: drop the log with `streamfw "
+                f"forget {shlex.quote(name)} --group {INTAKE}`"
+            )
+        # The delayed messages in the intake belong to all groups, so they are removed only for a log's only group.
+        if await self._logs.groups_of(table) == [group] and removal.letter is None:
+            await OpenLog(table).locate("latest")  # moves the messages that are due from the intake into the log
+            async for portion in self._queues.remove(Subscription(name, INTAKE), removal):
+                yield portion
+        of_log = Subscription(name, group, dead_letter=subscription.dead_letter)
+        with suppress(Removed):
+            async with inspecting(log := OpenLog(table), self._logs, group) as replica:
+                async for portion in SharedRemoval(log, replica, of_log, removal).portions(self._publish):
+                    yield portion
 
     async def withdraw(self, name: str, group: str) -> int:
-        """See `Administration.withdraw`."""
-        self.check_open()
-        if (reader := self.routes.reader_of(name)) is not None and reader.group == group:
-            self.refuse_table(name, "forget a group of it", "it has none; empty it with `streamfw purge`")
-        gone: int = await self._patient().value(self.statements.remove_group, name, group.removesuffix(_STANDARD))
-        await end_orphaned_pauses(self._patient(), self.settings.schema, name)
-        if name.startswith(REPLY_PREFIX):
-            await self._patient().fetch(self.statements.sweep_replies, REPLY_PREFIX, name)
-        await self._patient().fetch(self.statements.orphans)
-        return gone
+        """See `Administration.withdraw`. A log stays after its last group. Forgetting its intake drops the log."""
+        if (table := await self._log_of(name, group)) is None:
+            # A log of this name has the queue's messages too. The mark keeps them from the group if it becomes shared.
+            for beside in await self._logs.logs(name):
+                await mark_forgotten(OpenLog(beside), self._logs, group)
+            return await self._queues.withdraw(name, group)
+        if group == INTAKE:
+            return await self._drop_log(table)
+        group = group.removesuffix(_BESIDE_QUEUE)
+        if await self._logs.is_sqs_queue(table, group):
+            raise BrokerRefused(
+                f"Postgres: {name!r} is an SQS queue, which cannot do without its group: discard its messages with "
+                "PurgeQueue, or remove it with DeleteQueue"
+            )
+        with suppress(Removed):
+            return await forget(OpenLog(table), self._logs, group)
+        return 0
+
+    async def _drop_log(self, table: LogTable) -> int:
+        """Drop a log that has no groups, and return the number of its messages."""
+        if await self._logs.groups_of(table):
+            raise BrokerRefused(f"Postgres: log {table.name!r} still has groups: forget them first")
+        status = await _status_without_groups(table)
+        await self._logs.drop_log(table)
+        return (status.waiting or 0) + (status.delayed or 0)
+
+
+async def _status_without_groups(table: LogTable) -> QueueStatus:
+    """Return the status of a log that has no groups. All its messages are shown under the group of its intake."""
+    log = OpenLog(table)
+    ready, delayed, _ = await log.pending()
+    stored = sum(end - start for start, end in (await log.survey({}, "", 0)).bounds)
+    return QueueStatus(name=table.name, group=INTAKE, waiting=stored + ready, delayed=delayed, in_work=0)

@@ -12,7 +12,7 @@ import asyncpg
 from streamfw.brokerkit.leases.rows import Claim, RowId
 from streamfw.brokerkit.own_tables.discarding import ROWS, ending_of
 from streamfw.contracts.administration import Portion, Removal
-from streamfw_postgres.feature import PATIENT
+from streamfw_postgres.access import PATIENT
 from streamfw_postgres.own.rows import OwnRows
 from streamfw_postgres.own.sql import all_of
 from streamfw_postgres.sessions.dedicated import DedicatedConnection, PinnedConnection

@@ -64,7 +64,7 @@ class Host(Home, Protocol):
         """True behind a pooler of transactions."""
 
     def shared(self, name: str, timeout: float | None = None) -> SharedConnection:
-        """See `Feature.shared`."""
+        """See `Access.shared`."""
 
     def transaction_publisher(self) -> PublishesInTransaction:
         """Return a publisher for one handler's transaction."""

@@ -12,6 +12,7 @@ from streamfw.broker import UnitOfWork
 from streamfw.brokerkit.combining import Combined
 from streamfw.contracts.store.marks import MarkId, Marks, MarkStore, owner_name
 from streamfw.errors import BrokerRefused
+from streamfw_postgres.access import Access
 from streamfw_postgres.errors import DRIVER_ERRORS, translated
 from streamfw_postgres.feature import Feature
 from streamfw_postgres.schema.identifiers import placed
@@ -156,21 +157,24 @@ class PostgresMarkStore(Feature, MarkStore):
     """See `MarkStore`."""
 
     parts = frozenset({INBOX})
-    _marks: PostgresMarks | None = None
+
+    def __init__(self, access: Access) -> None:
+        self._access, self._schema = access, access.settings.schema
+        self._marks: PostgresMarks | None = None
 
     def marks(self) -> Marks:
         """See `MarkStore.marks`."""
-        self.check_open()
+        self._access.check_open()
         if self._marks is None:
             self._marks = PostgresMarks(
-                partial(self.shared, "inbox"), self.settings.schema, partial(self.require, INBOX)
+                partial(self._access.shared, "inbox"), self._schema, partial(self._access.require, INBOX)
             )
         return self._marks
 
     async def inbox(self) -> Sequence[InboxStatus]:
         """Return what the inbox knows of each subscriber. Reads the whole table. Raises `BrokerError`."""
-        await self.require(INBOX)
-        return await read_inbox(self._patient(), self.settings.schema)
+        await self._access.require(INBOX)
+        return await read_inbox(self._access.patient, self._schema)
 
     async def prune_inbox(self, age: float) -> int:
         """Remove the marks that are older than `age` seconds, in small steps. Return their number. Messages that come

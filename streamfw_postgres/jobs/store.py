@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
-from functools import cache, cached_property
+from functools import cache
 from operator import attrgetter
 from typing import Any, Final, TypeAlias
 
@@ -13,6 +13,7 @@ from streamfw.contracts.store.jobs import JobState, JobStore, Position, Record, 
 from streamfw.contracts.store.transactions import UnitOfWork
 from streamfw.errors import BrokerRefused, PublishError, Unsupported
 from streamfw.message import Outgoing
+from streamfw_postgres.access import Access
 from streamfw_postgres.feature import Feature
 from streamfw_postgres.publish.callers import CallerTransaction
 from streamfw_postgres.publish.encoding import prepared
@@ -189,27 +190,32 @@ class CallerWithJobs(CallerTransaction):
 
 
 class PostgresJobStore(Feature, JobStore):
-    """See `JobStore`. Reads have their own turn, so that a locked record delays no cancellation."""
+    """See `JobStore`. Reads do not wait behind writes, so that a locked record delays no cancellation."""
 
     parts = frozenset({JOBS, JOB_DETAILS, JOB_LISTS})
 
-    @cached_property
-    def _job_sessions(self) -> tuple[DedicatedConnection, DedicatedConnection]:
-        return self.shared("reading jobs"), self.shared("writing jobs")
+    def __init__(self, access: Access) -> None:
+        self._access, self._schema = access, access.settings.schema
+        self._reading, self._writing = access.shared("reading jobs"), access.shared("writing jobs")
+        self._records = PostgresRecords(self._schema, self._write, self._reader)
 
     def jobs(self, unit: UnitOfWork | None = None) -> Records:
         """See `JobStore.jobs`."""
+        if not isinstance(unit, PostgresUnit):
+            return self._records
 
-        async def reader(part: Part) -> DedicatedConnection:
-            await self.require(JOBS)
-            if part is not JOBS:
-                await self.require(part)
-            return self._job_sessions[0]
+        async def write_in_unit(sql: str, values: Sequence[Any]) -> Any:
+            await self._access.require(JOBS)
+            return await unit.fetch(sql, values)
 
-        async def write(sql: str, values: Sequence[Any]) -> Any:
-            await self.require(JOBS)
-            if isinstance(unit, PostgresUnit):
-                return await unit.fetch(sql, values)
-            return await self._job_sessions[1].value(sql, *values)
+        return PostgresRecords(self._schema, write_in_unit)
 
-        return PostgresRecords(self.settings.schema, write, None if isinstance(unit, PostgresUnit) else reader)
+    async def _write(self, sql: str, values: Sequence[Any]) -> Any:
+        await self._access.require(JOBS)
+        return await self._writing.value(sql, *values)
+
+    async def _reader(self, part: Part) -> DedicatedConnection:
+        await self._access.require(JOBS)
+        if part is not JOBS:
+            await self._access.require(part)
+        return self._reading

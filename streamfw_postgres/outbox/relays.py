@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from streamfw.brokerkit import header_column
 from streamfw.contracts.store.relays import HeldRows, KnownRelay, RelayRegistry, RelayStore
 from streamfw.message import Message
+from streamfw_postgres.access import Access
 from streamfw_postgres.feature import Feature
 from streamfw_postgres.schema.identifiers import placed
 
@@ -29,18 +30,19 @@ __all__ = ["PostgresRelayRegistry", "PostgresRelayStore"]
 class PostgresRelayRegistry(RelayRegistry, HeldRows):
     """See `RelayRegistry` and `HeldRows`. One relay uses it."""
 
-    def __init__(self, host: Feature) -> None:
-        self._host, self._role, self._schema = host, host.shared("outbox"), host.settings.schema
-        self._slow = host.shared("outbox", 120.0)  # reads whole queues
+    def __init__(self, access: Access, available: Callable[[str], None]) -> None:
+        self._access, self._schema, self._available = access, access.settings.schema, available
+        self._role = access.shared("outbox")
+        self._slow = access.shared("outbox", 120.0)  # reads whole queues
         self._consumer: int | None = None
 
     async def announce(self, queue: str, relay: KnownRelay, seconds: float) -> None:
         """See `RelayRegistry.announce`. The group is committed first, so every transaction after `since` sees it."""
-        await self._host.require(RELAYS)
+        await self._access.require(RELAYS)
         known = (queue, relay.app, relay.target, relay.group, list(relay.aliases))
         if self._consumer is None and not relay.emit:
             await self._role.fetch(placed(ARRIVE_SQL, self._schema), *known)
-            self._consumer = await self._role.value(self._host.statements.register_group, queue, relay.group)
+            self._consumer = await self._role.value(self._access.statements.register_group, queue, relay.group)
         values = (*known, self._consumer, seconds)
         await self._role.fetch(placed(ANNOUNCE_SQL, self._schema), *values)
 
@@ -56,10 +58,10 @@ class PostgresRelayRegistry(RelayRegistry, HeldRows):
 
     async def move(self, source: str, destination: str) -> int:
         """See `RelayRegistry.move`."""
-        await self._role.fetch(self._host.statements.ensure_queue, destination)
+        await self._role.fetch(self._access.statements.ensure_queue, destination)
         moved = await self._slow.count(placed(MOVE_SQL, self._schema), source, destination)
         if moved:
-            self._host.available(destination)
+            self._available(destination)
         return moved
 
     def held(self) -> HeldRows:
@@ -91,11 +93,14 @@ class PostgresRelayRegistry(RelayRegistry, HeldRows):
 
 
 class PostgresRelayStore(Feature, RelayStore):
-    """See `RelayStore`."""
+    """See `RelayStore`. `available` wakes the subscribers of a queue."""
 
     parts = frozenset({RELAYS})
 
+    def __init__(self, access: Access, available: Callable[[str], None]) -> None:
+        self._access, self._available = access, available
+
     def relays(self) -> RelayRegistry:
         """See `RelayStore.relays`."""
-        self.check_open()
-        return PostgresRelayRegistry(self)
+        self._access.check_open()
+        return PostgresRelayRegistry(self._access, self._available)

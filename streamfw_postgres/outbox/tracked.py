@@ -10,6 +10,7 @@ from streamfw.brokerkit.combining import Combined
 from streamfw.contracts.store.tracked import TRACKED, StoreTransaction, TrackedMessages, TrackedStore
 from streamfw.errors import BrokerRefused
 from streamfw.message import Message, Outgoing
+from streamfw_postgres.access import Access
 from streamfw_postgres.feature import Feature
 from streamfw_postgres.publish.encoding import text_mistake
 from streamfw_postgres.schema.headers import encode, readable
@@ -116,13 +117,16 @@ class PostgresTrackedStore(Feature, TrackedStore):
     """See `TrackedStore`."""
 
     parts = frozenset({TABLES})
-    _tracked: PostgresTrackedMessages | None = None
+
+    def __init__(self, access: Access) -> None:
+        self._access, self._schema = access, access.settings.schema
+        self._tracked: PostgresTrackedMessages | None = None
 
     def tracked(self) -> TrackedMessages:
         """See `TrackedStore.tracked`."""
-        self.check_open()
+        self._access.check_open()
         if self._tracked is None:
             self._tracked = PostgresTrackedMessages(
-                self.shared("tracked messages"), self.settings.schema, partial(self.require, TABLES)
+                self._access.shared("tracked messages"), self._schema, partial(self._access.require, TABLES)
             )
         return self._tracked

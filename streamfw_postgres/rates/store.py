@@ -18,6 +18,7 @@ from streamfw.contracts.limits import (
     RateStore,
     StoredPermits,
 )
+from streamfw_postgres.access import Access
 from streamfw_postgres.feature import Feature
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.schema.migrations import current_version
@@ -60,20 +61,23 @@ class PostgresRateStore(Feature, RateStore, PermitStore):
 
     parts = frozenset({RATES})
 
+    def __init__(self, access: Access) -> None:
+        self._access, self._schema = access, access.settings.schema
+
     async def rates(self) -> Rates:
         """See `RateStore.rates`. They share the connection for publishing."""
-        await self.require(RATES)
-        return PostgresRates(self._publishes, self.settings.schema)
+        await self._access.require(RATES)
+        return PostgresRates(self._access.publishing, self._schema)
 
     async def permits_of(self, name: str, group: str, source: object, parts: int | None) -> StoredPermits | None:
         """See `PermitStore.permits_of`. The write-ahead log has one reader, which has the whole limit."""
         if isinstance(source, LogSource):
             return None
-        role, schema = self.shared("reserving permits"), self.settings.schema
+        role, schema = self._access.shared("reserving permits"), self._schema
         version, _ = await role.run(lambda connection: current_version(connection, schema, QUEUES))
         if version < RESERVED_VERSION:  # the connection has warned
             return None
         if parts is not None and await role.value(placed(DIVIDERS_SQL, schema), name, group) >= parts:
             return None
-        term = term_of(getattr(source, "lease", None) or self.settings.lease)
+        term = term_of(getattr(source, "lease", None) or self._access.settings.lease)
         return PostgresPermits(role, schema, name, group, term)

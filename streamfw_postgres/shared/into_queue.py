@@ -12,7 +12,7 @@ from streamfw.errors import BrokerUnavailable
 from streamfw.features.shared.handover import FORGOTTEN
 from streamfw.features.shared.replica import Replica
 from streamfw.message import Message
-from streamfw_postgres.feature import PATIENT
+from streamfw_postgres.access import PATIENT
 from streamfw_postgres.log.reading import OpenLog
 from streamfw_postgres.log.table import LogTable, statement
 from streamfw_postgres.schema.headers import readable

@@ -16,6 +16,8 @@ from streamfw.features.sqs.budget import Budget
 from streamfw.features.sqs.contents import EXTRAS
 from streamfw.features.sqs.contracts import GROUP, RETENTION, Catalog, Definition, Sent, SqsStore, StoredQueue
 from streamfw.message import Outgoing
+from streamfw_postgres.access import Access
+from streamfw_postgres.feature import Feature
 from streamfw_postgres.log.options import Log
 from streamfw_postgres.log.reading import OpenLog
 from streamfw_postgres.log.table import LogTable, statement
@@ -122,12 +124,16 @@ class PostgresCatalog(Catalog):
         return [row[0] for row in await self._rows(tables.NAMES, prefix, after, limit, dead_letter, moving)]
 
 
-class PostgresSqsStore(PostgresLogs, SqsStore):
+class PostgresSqsStore(Feature, SqsStore):
     """See `SqsStore`."""
 
     parts = frozenset({tables.SQS})
 
+    def __init__(self, access: Access, logs: PostgresLogs) -> None:
+        self._access, self._logs = access, logs
+
     async def sqs_catalog(self) -> Catalog:
+        """See `SqsStore.sqs_catalog`."""
         for part in (JOURNALS, LOGS, tables.SQS):
-            await self.require(part)
-        return PostgresCatalog(self)
+            await self._access.require(part)
+        return PostgresCatalog(self._logs)

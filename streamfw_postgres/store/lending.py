@@ -8,19 +8,17 @@ from contextlib import suppress
 from typing import Annotated, Any, Final, TypeAlias, TypeVar, cast
 
 import asyncpg
-from asyncpg.pool import PoolConnectionProxy
 
-from streamfw.contracts.store.sql import Loan, SqlStore
+from streamfw.contracts.store.sql import Loan
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.vocabulary.parameters import Borrowed
 from streamfw_postgres.errors import DRIVER_ERRORS
-from streamfw_postgres.private import PSYCOPG
 from streamfw_postgres.sessions.pool import HandlerPool
 from streamfw_postgres.sessions.settings import Isolation, Pooled
 
 from .scripts import literal
 
-__all__ = ["BlockingPool", "Pool", "PostgresSqlStore", "SyncPool", "link_of", "refuse_standby", "require_same_database"]
+__all__ = ["BlockingPool", "Pool", "SyncPool", "link_of", "refuse_standby", "require_same_database"]
 
 T = TypeVar("T")
 _LEVELS: Final[tuple[Isolation, ...]] = ("serializable", "repeatable_read", "read_committed")
@@ -64,27 +62,6 @@ Pool: TypeAlias = Annotated[asyncpg.Pool, Borrowed()]
 """Marks a parameter that receives the broker's pool. Its statements are outside of the message's transaction."""
 SyncPool: TypeAlias = Annotated[BlockingPool, Borrowed(blocking=True)]
 """The same for a `def` handler."""
-
-
-class PostgresSqlStore(SqlStore):
-    """See `SqlStore`."""
-
-    pool: HandlerPool
-    has_pool = True
-
-    def supplies(self, kind: type, pool: bool = False) -> bool:
-        """See `SqlStore.supplies`."""
-        kinds = (asyncpg.Pool, BlockingPool) if pool else (asyncpg.Connection, PoolConnectionProxy)
-        return issubclass(kind, kinds)
-
-    def driver_mistakes(self, driver: str) -> Sequence[str]:
-        """See `SqlStore.driver_mistakes`."""
-        return [PSYCOPG.problem] if driver == "psycopg" and PSYCOPG.problem else []
-
-    async def lend_pool(self, blocking: bool) -> object:
-        """See `SqlStore.lend_pool`."""
-        pool = await self.pool.made()
-        return BlockingPool(pool) if blocking else pool
 
 
 def link_of(loan: Loan, isolation: Isolation) -> tuple[Pooled, Isolation]:

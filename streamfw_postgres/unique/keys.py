@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import asyncpg
 
@@ -15,6 +15,7 @@ from streamfw.contracts.unique import UniqueMessages
 from streamfw.errors import BrokerClosed, BrokerError, BrokerUnavailable, PublishError
 from streamfw.message import Outgoing
 from streamfw.util.cancellation import ended
+from streamfw_postgres.access import Access
 from streamfw_postgres.errors import is_locked
 from streamfw_postgres.feature import Feature
 from streamfw_postgres.publish.statements import PublishStatements
@@ -92,27 +93,30 @@ class UniqueKeys:
 
 
 class PostgresUniqueMessages(Feature, UniqueMessages):
-    """See `UniqueMessages`."""
+    """See `UniqueMessages`. `available` wakes the subscribers of a queue."""
 
     parts = frozenset({UNIQUE})
 
+    def __init__(self, access: Access, available: Callable[[str], None]) -> None:
+        self._access, self._schema, self._available = access, access.settings.schema, available
+
     async def cancel(self, name: str, *, message_id: str | None = None, unique_key: str | None = None) -> bool:
         """See `UniqueMessages.cancel`."""
-        await self.require(UNIQUE)
-        return bool(await self._patient().value(placed(CANCEL_SQL, self.settings.schema), name, message_id, unique_key))
+        await self._access.require(UNIQUE)
+        return bool(await self._access.patient.value(placed(CANCEL_SQL, self._schema), name, message_id, unique_key))
 
     async def reschedule(
         self, name: str, delay: float, *, message_id: str | None = None, unique_key: str | None = None
     ) -> bool:
         """See `UniqueMessages.reschedule`."""
-        await self.require(UNIQUE)
-        move, set_headers = (placed(sql, self.settings.schema) for sql in (RESCHEDULE_SQL, SET_HEADERS_SQL))
+        await self._access.require(UNIQUE)
+        move, set_headers = (placed(sql, self._schema) for sql in (RESCHEDULE_SQL, SET_HEADERS_SQL))
 
         async def work(connection: asyncpg.Connection) -> bool:
             rows = await connection.fetch(move, name, message_id, unique_key, delay)
             await connection.executemany(set_headers, [(row[0], rescheduled(row[1], delay)) for row in rows])
             return bool(rows)
 
-        if moved := await self._patient().atomically(work):
-            self.available(name)
+        if moved := await self._access.patient.atomically(work):
+            self._available(name)
         return moved

@@ -62,7 +62,7 @@ class Kit:
 
     async def flush_statistics(self):
         """A backend tells its numbers when it is idle, at most once a second."""
-        await self.connection._publishes.fetch("select pg_stat_force_next_flush()")
+        await self.connection.publishing.fetch("select pg_stat_force_next_flush()")
         pool = self.connection.sessions
         for session in [await pool.acquire(60) for _ in list(pool.settings)[:3]]:
             await session.execute("select pg_stat_force_next_flush()")

@@ -38,7 +38,7 @@ async def waiting(on, count, order):
     """Return sources that have found nothing, and their fetches."""
     sources = [await on.open(f"q{number}", ordered_by=order) for number in range(count)]
     fetches = asyncio.gather(*map(fetch, sources))
-    await on.connection._listener.listening.wait()
+    await on.connection._waking.listener.listening.wait()
 
     async def is_quiet():
         before = on.connection.sent

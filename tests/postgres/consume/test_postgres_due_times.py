@@ -96,7 +96,7 @@ async def test_one_slow_tick_does_not_postpone_the_next_wake_up(database, monkey
 async def test_a_source_that_stops_resting_takes_over_the_poll_that_it_asked_for(database):
     async with kit(database, poll=60) as on:
         source = await on.open("q")
-        await on.connection._listener.listening.wait()
+        await on.connection._waking.listener.listening.wait()
         poller, clock = on.connection.poller, asyncio.get_running_loop().time
         await source._ticks.look()
         await eventually(lambda: poller.at > clock() + 30 and not poller._asked)

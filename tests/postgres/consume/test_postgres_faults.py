@@ -49,16 +49,16 @@ async def test_each_connection_heals_after_it_was_ended(database: Postgres, role
         got = await fetch(source)
         async with source.transaction(got):
             pass  # a pooled connection exists
-        assert on.connection._listener is not None
-        await on.connection._listener.listening.wait()
+        assert on.connection._waking.listener is not None
+        await on.connection._waking.listener.listening.wait()
         await source._upkeep.role.fetch("select")
         await source._settles.fetch("select")
         pid = {
             "renews": source._upkeep.role.pid,
             "claims": source._claims.pid,
             "settles": source._settles.pid,
-            "publishes": on.connection._publishes.pid,
-            "listener": on.connection._listener._role.pid,
+            "publishes": on.connection.publishing.pid,
+            "listener": on.connection._waking.listener._role.pid,
         }.get(role)
         if pid is None:
             pid = await on.sql.fetchval(
@@ -71,8 +71,8 @@ async def test_each_connection_heals_after_it_was_ended(database: Postgres, role
         more = await _again(source, lambda: fetch(source))
         async with source.transaction(more[:1]) as unit:
             await unit.finish(ACK)
-        await eventually(lambda: on.connection._listener and on.connection._listener.listening.is_set())
-        assert on.connection._listener._role.pid != (pid if role == "listener" else 0)
+        await eventually(lambda: on.connection._waking.listener and on.connection._waking.listener.listening.is_set())
+        assert on.connection._waking.listener._role.pid != (pid if role == "listener" else 0)
 
 
 async def _published(on: Kit) -> bool:

@@ -325,9 +325,9 @@ async def test_leases_are_renewed_in_one_statement_and_a_locked_row_is_not_lost(
         delivery.claim.until -= 200  # half of the lease is over
     async with on.sql.transaction():
         await on.sql.fetch("select from streamfw.message where id = $1 for update", got[0].id)
-        before = source._settles.statements + on.connection._renewing.statements
+        before = source._settles.statements + on.connection._access.renewing.statements
         assert await source._renewer.renew() is False  # one was locked: try again soon
-        assert source._settles.statements + on.connection._renewing.statements - before == 2
+        assert source._settles.statements + on.connection._access.renewing.statements - before == 2
         left = "select count(*) from streamfw.message where lease_until > now() + interval '300 s'"
         assert await on.sql.fetchval(left) >= 999
     assert not any(d.lost for d in got)
@@ -408,7 +408,7 @@ async def test_when_the_database_is_away_for_longer_than_the_lease_all_is_lost(o
     source = await on.open("q", source=Queue("q", lease=1))
     await on.publish("q", b"1")
     (delivery,) = await fetch(source)
-    on.connection._renewing.close()  # nothing is renewed any more
+    on.connection._access.renewing.close()  # nothing is renewed any more
     await eventually(lambda: delivery.lost, 5)
     assert not source.out.rows
 

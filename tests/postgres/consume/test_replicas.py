@@ -48,10 +48,10 @@ class Replica:
         self.exit = AsyncExitStack()
         await self.exit.enter_async_context(self.app.running())
         self.connection, self.sources = self.app.connection(), [pump.source for pump in helpers.pumps_of(self.app)]
-        self.line, self.listener = self.connection._line, self.connection._listener
+        self.line, self.listener = self.connection._waking.line, self.connection._waking.listener
         for source in self.sources:
             source._claim = partial(self._claim, source._claim)
-        self.connection._wakes.heard = partial(self._heard, self.connection._wakes.heard)
+        self.connection._waking.wakes.heard = partial(self._heard, self.connection._waking.wakes.heard)
 
     async def _claim(self, claim, *limits):
         self.claims += 1
@@ -109,9 +109,9 @@ class Service:
 
 @pytest.fixture
 async def service(database, monkeypatch):
-    monkeypatch.setattr("streamfw_postgres.connection.shared_wakes", lambda *_: Wakes())
+    monkeypatch.setattr("streamfw_postgres.waking.shared_wakes", lambda *_: Wakes())
     monkeypatch.setattr("streamfw_postgres.consume.ticks._SLOW", 60)
-    monkeypatch.setattr("streamfw_postgres.connection.CHECK_EVERY", 0.2)  # between two looks at the line
+    monkeypatch.setattr("streamfw_postgres.waking.CHECK_EVERY", 0.2)  # between two looks at the line
     monkeypatch.setattr(LINE + "JOINS_AFTER", 0.1)
     monkeypatch.setattr(LINE + "CALM", 3600)
     monkeypatch.setattr(LINE + "COMPUTING", 3600)  # all replicas share the process of the test

@@ -29,7 +29,7 @@ PUBLISH = "select streamfw.publish($1, $2)"
 
 
 async def asleep(app, broker="default"):
-    await app.connection(broker)._listener.listening.wait()
+    await app.connection(broker)._waking.listener.listening.wait()
     clock = asyncio.get_running_loop().time
     sources = [pump.source for pump in helpers.pumps_of(app)]
     await eventually(lambda: all(s._signal._waiters and not s._look and s._ticks.at > clock() + 20 for s in sources))

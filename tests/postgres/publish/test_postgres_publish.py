@@ -53,12 +53,12 @@ async def test_a_group_that_registers_while_another_does_gets_all_of_its_own(on:
 async def test_to_many_queues_with_delays_in_one_statement(on: Kit) -> None:
     for name in ("a", "b"):
         await on.open(name)
-    before = on.connection._publishes.statements
+    before = on.connection.publishing.statements
     answers = await on.connection.publish(
         [outgoing("a", b"1"), outgoing("b", b"2", delay=60), outgoing("a", b"3", priority=-5)]
     )
     assert answers == ()
-    assert on.connection._publishes.statements - before <= 2  # one, and its notification
+    assert on.connection.publishing.statements - before <= 2  # one, and its notification
     rows = await on.rows("body, run_at is null as ready, priority")
     assert [(bytes(r[0]), r[1], r[2]) for r in rows] == [(b"1", True, 0), (b"2", False, 0), (b"3", True, -5)]
 
@@ -136,11 +136,11 @@ async def test_a_server_that_goes_before_a_queue_is_known_takes_no_stored_messag
 ) -> None:
     """What was stored is answered as stored, and what was not as surely not: nobody publishes again in vain."""
     await on.publish("known", b"0")
-    fetch_, made_known = on.connection._publishes.fetch, on.connection.statements.ensure_queue
+    fetch_, made_known = on.connection.publishing.fetch, on.connection.statements.ensure_queue
 
     async def cut(sql: str, *args: object, **options: Any) -> Any:
         if sql == made_known:
-            on.connection._publishes.terminate()
+            on.connection.publishing.terminate()
             raise Cut("cut")
         return await fetch_(sql, *args, **options)
 
@@ -252,7 +252,7 @@ async def test_a_cut_in_the_middle_is_unknown_and_a_server_away_is_surely_not_st
         await on.publish("q", b"1")
         await on.sql.execute("begin; lock table streamfw.message")
         sending = asyncio.create_task(on.publish("q", b"2"))
-        pid = on.connection._publishes.pid
+        pid = on.connection.publishing.pid
         waits = "select count(*) from pg_locks where pid = $1 and not granted"
         await eventually(lambda: on.sql.fetchval(waits, pid))
         await on.sql.execute("select pg_terminate_backend($1)", pid)

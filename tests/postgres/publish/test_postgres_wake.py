@@ -41,7 +41,7 @@ async def test_a_publish_in_the_process_wakes_at_once(on: Kit) -> None:
 
 async def test_also_by_another_connection_of_the_process(on: Kit, database: Postgres) -> None:
     async with kit(database, poll=30) as other:
-        assert on.connection._wakes is other.connection._wakes
+        assert on.connection._waking.wakes is other.connection._waking.wakes
         source = await on.open("q")
         pending = await _waiting(source)
         await other.publish("q", b"1")
@@ -51,10 +51,10 @@ async def test_also_by_another_connection_of_the_process(on: Kit, database: Post
 @pytest.mark.parametrize("name", ["q", "ü" * 1000, "x" * 2600, "#=,"])
 async def test_a_notification_wakes_from_another_process(on: Kit, database: Postgres, name: str) -> None:
     async with kit(database, poll=30) as other:
-        other.connection._wakes = Wakes()  # as in another process
+        other.connection._waking.wakes = Wakes()  # as in another process
         source = await on.open(name)
-        assert on.connection._listener is not None
-        await on.connection._listener.listening.wait()
+        assert on.connection._waking.listener is not None
+        await on.connection._waking.listener.listening.wait()
         pending = await _waiting(source)
         await other.publish(name, b"1")
         assert len(await asyncio.wait_for(pending, 5)) == 1
@@ -68,10 +68,10 @@ async def test_a_notification_wakes_from_another_process(on: Kit, database: Post
 async def test_what_one_process_releases_wakes_the_others(database: Postgres, form: str) -> None:
     """Its workers are slow, and it lets others have what it will not begin soon; the rest stays its own."""
     async with kit(database, form=form, poll=30) as slow, kit(database, form=form, poll=30) as other:
-        slow.connection._wakes = Wakes()  # as in another process
+        slow.connection._waking.wakes = Wakes()  # as in another process
         taker, source = await slow.open("q"), await other.open("q")
-        assert other.connection._listener is not None
-        await other.connection._listener.listening.wait()
+        assert other.connection._waking.listener is not None
+        await other.connection._waking.listener.listening.wait()
         await slow.publish("q", b"1", b"2", b"3")
         taken = await fetch(taker)
         pending = await _waiting(source)
@@ -82,8 +82,8 @@ async def test_what_one_process_releases_wakes_the_others(database: Postgres, fo
 
 async def test_what_nobody_here_notified_wakes_everybody(on: Kit) -> None:
     source = await on.open("q")
-    assert on.connection._listener is not None
-    await on.connection._listener.listening.wait()
+    assert on.connection._waking.listener is not None
+    await on.connection._waking.listener.listening.wait()
     pending = await _waiting(source)
     await on.sql.execute(SILENT)
     await on.sql.execute("select pg_notify($1, '')", channel_of("streamfw"))
@@ -92,13 +92,13 @@ async def test_what_nobody_here_notified_wakes_everybody(on: Kit) -> None:
 
 async def test_notifications_are_bundled_and_the_last_one_is_kept(on: Kit, database: Postgres) -> None:
     async with kit(database) as other:
-        other.connection._wakes = Wakes()
+        other.connection._waking.wakes = Wakes()
         heard: list[str] = []
         await on.sql.add_listener(channel_of("streamfw"), lambda *args: heard.append(str(args[3])))
         for n in range(50):
             await other.publish("q", str(n).encode())
         last = heard[:]
-        await eventually(lambda: other.connection._notifier._task is None)
+        await eventually(lambda: other.connection._waking._notifier._task is None)
         assert heard[0] == "n=q"
         assert len(last) <= len(heard) < 50
 
@@ -175,7 +175,7 @@ async def test_a_listener_that_went_deaf_is_replaced_and_wakes_everybody(
 ) -> None:
     monkeypatch.setattr("streamfw_postgres.publish.notifications.CHECK_EVERY", 0.05)
     source = await on.open("q")
-    listener = on.connection._listener
+    listener = on.connection._waking.listener
     assert listener is not None
     await listener.listening.wait()
     pid = listener._role.pid

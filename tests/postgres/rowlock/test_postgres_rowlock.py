@@ -297,7 +297,7 @@ async def test_a_slow_handler_among_ten_thousand_delays_nobody(database: Postgre
             "where grp = 'g'",
             total,
         )
-        await on.connection._sources[0].close()
+        await on.connection._sources.opened[0].close()
         app = App(handler, brokers={"default": PostgresBroker(database.dsn, form="rowlock")})
 
         async def others_and_locks() -> int:
@@ -528,7 +528,9 @@ async def test_an_idle_subscriber_sends_a_statement_a_poll(database: Postgres) -
         source = await opened(on, attempts=3)
         idle = asyncio.create_task(fetch(source))
         await eventually(lambda: source._ticks.resting and on.connection.poller._role.statements > 1)
-        await eventually(lambda: on.connection._listener._turns.place == "first")  # joining takes statements, once
+        await eventually(
+            lambda: on.connection._waking.listener._turns.place == "first"
+        )  # joining takes statements, once
         before, began = on.connection.sent, now()
         await eventually(lambda: on.connection.sent >= before + 5)
         assert now() - began >= 4 * 0.2

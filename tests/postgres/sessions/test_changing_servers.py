@@ -65,7 +65,7 @@ async def test_an_address_leads_to_a_standby_for_a_while(primary):
                 await works(app, handled)
             port = standby.facts.port
             async with PostgresBroker(url).connect() as began_there:
-                roles = began_there._publishes, began_there.shared("test")
+                roles = began_there.publishing, began_there.shared("test")
                 for role in roles:
                     with pytest.raises(BrokerUnavailable, match="25006"):
                         await role.fetch("delete from streamfw.message")

@@ -264,7 +264,7 @@ async def test_leases_of_before_a_clock_that_was_set_back_end_as_they_would_have
         "update streamfw.consumer set owner_until = now() + interval '1 h 10 s'"
     )
     for _ in range(2):  # every process does it
-        await on.connection._clock_turned_back(3600)
+        await on.connection._waking._clock_turned_back(3600)
     assert (await on.rows("lease_until between now() and now() + interval '40 s'"))[0][0]
     assert await on.sql.fetchval("select bool_and(owner_until < now() + interval '11 s') from streamfw.consumer")
 

@@ -125,7 +125,7 @@ async def test_a_statement_has_our_settings_in_one_round_trip(database):
     ask = "select current_setting('transaction_isolation'), current_setting('search_path'), 1 / $1::int"
     with pgbouncer(database, "transaction") as pooled:
         async with kit(database, url=pooled.dsn) as on:
-            role = on.connection._publishes
+            role = on.connection.publishing
             for wrong in ((ask, 0), (ask, "text"), ("select from missing",)):
                 with pytest.raises(BrokerError):
                     await role.row(*wrong)
@@ -140,10 +140,10 @@ async def test_the_direct_url_brings_notifications(database):
     with pgbouncer(database, "transaction") as pooled:
         async with kit(database, url=pooled.dsn, direct_url=database.dsn, poll=60) as on:
             source = await on.open("q")
-            await on.connection._listener.listening.wait()
+            await on.connection._waking.listener.listening.wait()
             waiting = asyncio.create_task(fetch(source))
             await on.sql.execute("select streamfw.publish('q', 'x')")
-            await on.sql.execute("select pg_notify($1, 'n=q')", on.connection._channel)
+            await on.sql.execute("select pg_notify($1, 'n=q')", on.connection._waking.channel)
             assert bodies(await asyncio.wait_for(waiting, 50)) == [b"x"]
             assert database.password not in repr(on.broker._settings)
 

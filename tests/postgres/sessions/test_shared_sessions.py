@@ -100,9 +100,9 @@ async def test_leases_are_renewed_together_while_all_other_sessions_are_busy(dat
         for source in sources:
             (await fetch(source))[0].claim.until -= 1800
         busy = [await on.connection.sessions.acquire(60) for _ in range(3)]
-        before = on.connection.sent - on.connection._publishes.statements
+        before = on.connection.sent - on.connection.publishing.statements
         assert all(await asyncio.gather(*(source._renewer.renew() for source in sources)))
-        assert on.connection.sent - on.connection._publishes.statements < before + 5
+        assert on.connection.sent - on.connection.publishing.statements < before + 5
         for session in busy:
             on.connection.sessions.release(session)
 

@@ -1,0 +1,110 @@
+"""What a connection checks when it begins, and before its subscribers open."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+import asyncpg
+
+from streamfw.broker import Health
+from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable
+
+from .access import Access
+from .own.wakes import TABLE_WAKES
+from .schema.identifiers import quoted
+from .schema.migrate import migrated
+from .schema.migrations import check_version, current_version, refuse_read_only
+from .schema.queues import QUEUES
+from .sessions.dedicated import DedicatedConnection
+from .sessions.shared import SessionPool
+
+__all__ = ["check_direct_url", "connect_or_release", "open_schema", "schema_health"]
+
+
+async def open_schema(access: Access, has_routes: bool) -> tuple[object, ...]:
+    """Check the version of the queues' tables, after migrating them if the settings allow that. Return the identity of
+    the schema. `has_routes` says whether the broker publishes into tables of the service. Raises `BrokerError`."""
+    schema = access.settings.schema
+    if access.settings.migrates:
+        await migrated(access.database.connect, schema, QUEUES, tries=1)  # the app repeats a failed start
+        if has_routes:
+            await migrated(access.database.connect, schema, TABLE_WAKES, tries=1)
+
+    async def look(connection: asyncpg.Connection) -> tuple[object, ...]:
+        await refuse_read_only(connection)
+        version, compatible = await current_version(connection, schema, QUEUES)
+        check_version(version, compatible, schema, QUEUES.newest)
+        return await _identity(schema, connection)
+
+    return await access.publishing.run(look)
+
+
+async def schema_health(access: Access) -> Health:
+    """Return whether the server answers, and has tables that this release can use. Raises `BrokerClosed`."""
+    schema = access.settings.schema
+    try:
+        version, compatible = await access.publishing.run(lambda c: current_version(c, schema, QUEUES))
+        check_version(version, compatible, schema, QUEUES.newest)
+    except BrokerClosed:
+        raise
+    except BrokerError as error:
+        return Health(False, str(error))
+    return Health(True, f"schema {schema!r} at version {version}")
+
+
+async def _identity(schema: str, connection: asyncpg.Connection) -> tuple[object, ...]:
+    """Return values that tell this schema from schemas of the same name in other databases."""
+    row = await connection.fetchrow(
+        f"select d.oid, current_setting('port'), m.applied_at from pg_database d, {quoted(schema)}"
+        ".migration m where d.datname = current_database() order by m.version limit 1"
+    )
+    return tuple(row or ())
+
+
+async def connect_or_release(access: Access, renewing: DedicatedConnection, other_pools: Sequence[SessionPool]) -> None:
+    """Open the sessions that subscribers need: one for `renewing` leases, and one for claims.
+
+    If the server has no room for them, close the idle sessions, also those of `other_pools`, and raise
+    `BrokerUnavailable`. Otherwise several starting apps could each hold a few sessions and wait for each other.
+    """
+    try:
+        await renewing.connect()
+        await access.shared("starting").connect()
+    except BrokerUnavailable as error:
+        if not isinstance(error.__cause__, asyncpg.TooManyConnectionsError):
+            raise
+        access.publishing.terminate()
+        for pool in (*access.pools, *other_pools):
+            pool.end_idle()
+        raise BrokerUnavailable(
+            f"{error}. This app needs at least 3 connections, and has released those that it had: raise "
+            "max_connections or the connection limit of the role, or use a pooler"
+        ) from error
+
+
+async def check_direct_url(access: Access) -> list[str]:
+    """Return a warning if notifications cannot arrive. Raises `BrokerRefused` if the option `direct_url` leads to
+    another database than the broker's URL."""
+    settings = access.settings
+    polls = f"messages of other processes are found by the poll, every {settings.poll:g} s"
+    if settings.direct_url is None:
+        if access.database.pooled:
+            return [f"LISTEN needs a session, which the pooler does not give: {polls}; set direct_url"]
+        return []
+    identity = partial(_identity, settings.schema)
+    expected = await access.publishing.run(identity)
+    role = access.dedicated("direct_url")
+    try:
+        same = await role.run(identity) == expected
+    except BrokerUnavailable as error:
+        return [f"{error}: until it works, {polls}"]
+    except BrokerRefused as error:
+        if not isinstance(error.__cause__, asyncpg.UndefinedTableError):
+            raise
+        same = False
+    finally:
+        await access.leave(role)
+    if not same:
+        raise BrokerRefused("Postgres: direct_url leads to another database than url: give both the same one")
+    return []

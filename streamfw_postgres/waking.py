@@ -1,0 +1,112 @@
+"""Wakes the subscribers of a queue when it has messages, in this process and in others."""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections.abc import Callable, Mapping
+
+from streamfw.brokerkit.leases.line import Line
+
+from .access import Access
+from .consume.polling import Poller
+from .publish.notifications import CHECK_EVERY, CHECK_WITHIN, Listener, Notifier, Wakes, channel_of, shared_wakes
+from .sessions.turns import IDLE
+
+__all__ = ["Waking"]
+
+log = logging.getLogger("streamfw.postgres")
+
+
+class Waking:
+    """Sends and receives the notifications of one connection.
+
+    - `wakes` has the sources of this process, by the names that they wait for.
+    - `line` lets idle processes take turns at listening, so that a notification does not wake them all.
+    - `poller` finds the messages for which no notification arrives.
+    - `channel` is the channel of the schema. `address` names a further channel that only this connection listens to.
+    """
+
+    def __init__(self, access: Access) -> None:
+        self._access, settings = access, access.settings
+        self.wakes = Wakes()
+        self.line = Line()
+        self.poller = Poller(access.shared("polling"), settings.schema, settings.poll)
+        self.channel = channel_of(settings.schema)
+        self.address = secrets.randbits(30) | 1
+        self.listener: Listener | None = None
+        self._notifier = Notifier(access.publishing, settings.schema)
+        self._on_silent_commits: list[Callable[[], None]] = [self.poller.crowded]
+        self._closed = False
+
+    def follow_publishing_role(self) -> None:
+        """Send notifications on the current `Access.publishing`, after that role was replaced."""
+        self._notifier = Notifier(self._access.publishing, self._access.settings.schema)
+
+    def share_with_other_apps(self, identity: tuple[object, ...]) -> None:
+        """Wake the sources of all apps in this process directly, if their schema has the same `identity`."""
+        self.wakes = shared_wakes(self._access.settings.schema, *identity)
+
+    def on_silent_commits(self, look: Callable[[], None]) -> None:
+        """Call `look` whenever the server reports that commits may have added messages without a notification."""
+        self._on_silent_commits.append(look)
+
+    def available(self, queue: str) -> None:
+        """Wake the subscribers of a queue, because messages may have become available at any place in it."""
+        self.tell(queue, "d")
+
+    def published(self, queues: dict[str, bool], keys: Mapping[str, str | None] = {}) -> None:
+        """Wake the subscribers of queues that have new messages.
+
+        The values of `queues` say whether some of the messages are delayed. `keys` has the key of the message for each
+        queue that got only one.
+        """
+        for queue, delayed in queues.items():
+            self.tell(queue, "d" if delayed else "n", queue in self.wakes, keys.get(queue))
+
+    def tell(self, queue: str, kind: str, here: bool = False, key: str | None = None) -> None:
+        """Wake the subscribers of a queue in all processes. `Notifier.note` explains `here` and `key`.
+
+        `kind` is ``n`` for new messages, ``c`` for the commit of a transaction with messages, and ``d`` if subscribers
+        must also find out when the next delayed message is due.
+        """
+        if not self._closed:
+            self.wakes.wake(queue, kind)
+            self._notifier.note(queue, kind, here, key)
+
+    def listen(self) -> None:
+        """Begin to receive notifications. Does nothing if every way to the server leads through a pooler."""
+        access, settings = self._access, self._access.settings
+        if self.listener is None and not access.database.direct.pooled:
+            self.listener = Listener(
+                access.dedicated("listening", max(settings.command_timeout, CHECK_WITHIN), IDLE),
+                (f"{self.channel}_line", self.channel, f"{self.channel}_{self.address}"),
+                min(settings.poll, CHECK_EVERY),
+                self.wakes,
+                self.line,
+                self._is_own,
+                self._clock_turned_back,
+                self._look_for_silent_commits,
+            )
+        if self.listener is not None:
+            self.listener.start()
+
+    def _is_own(self, pid: int) -> bool:
+        """Return whether a notification from this server process was sent by this connection."""
+        access = self._access
+        return pid == access.publishing.pid and not access.database.pooled and access.purpose != "relaying"
+
+    async def _clock_turned_back(self, seconds: float) -> None:
+        log.warning("the clock of the Postgres server was set back by %.0f s; leases are shortened by as much", seconds)
+        await self._access.publishing.count(self._access.statements.turned_back, seconds)
+
+    def _look_for_silent_commits(self) -> None:
+        for look in self._on_silent_commits:
+            look()
+
+    async def close(self) -> None:
+        """Stop notifying and listening. The connection closes the `poller` afterwards."""
+        self._closed = True
+        await self._notifier.close()
+        if self.listener is not None:
+            await self.listener.close()
