@@ -97,7 +97,7 @@ class SyncApp:
         **options: Unpack[PublishOptions],
     ) -> list[str | PublishError]:
         """Publish many payloads to `name` together. See `Publisher.publish_many`."""
-        payloads, key_of = read_here(payloads, key_of)
+        payloads, key_of = read_here("publish_many", name, payloads, key_of)
         return self.call(self.app.publish_many, name, payloads, key_of=key_of, broker=broker, **options)
 
     def publish_unique(

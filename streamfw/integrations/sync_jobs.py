@@ -77,7 +77,7 @@ class SyncJobs:
         **options: Unpack[PublishOptions],
     ) -> str:
         """See `Jobs.publish_all`."""
-        payloads, key_of = read_here(payloads, key_of)
+        payloads, key_of = read_here("publish_all", name, payloads, key_of)
         publish: Callable[..., Coroutine[Any, Any, str]] = self._jobs.publish_all
         return self._app.call(
             publish,

@@ -14,6 +14,8 @@ from streamfw.brokerkit.store.naming import APP_STORE, SET_STORE, store_named
 from streamfw.component import Component, ComponentUse
 from streamfw.contracts.store.jobs import JobStore
 from streamfw.errors import NotRunning
+from streamfw.vocabulary.declaration import declarations
+from streamfw.vocabulary.payloads import check_payloads
 from streamfw.vocabulary.publish_options import PublishOptions
 
 from .history import Details
@@ -59,7 +61,10 @@ class Jobs(Component):
     def check(self, use: ComponentUse) -> Iterable[str]:
         """See `Component.check`."""
         given: tuple[object, ...] = self.names
-        if not all(isinstance(one, str) and one and one.isprintable() for one in given):
+        if marked := [d for one in given for d in declarations(one)]:
+            handler, name = marked[0].handler_name, marked[0].name
+            yield f"{handler} is a handler: give the name that its messages are published to, Jobs({name!r})"
+        elif not all(isinstance(one, str) and one and one.isprintable() for one in given):
             yield f"{given!r}: its arguments are the names of messages, one by one, as in Jobs('exports', 'pages')"
         keep: object = self.keep
         if not isinstance(keep, timedelta) or not timedelta(0) < keep <= timedelta(days=36500):
@@ -159,5 +164,6 @@ class Jobs(Component):
                 raise ValueError(f"publish_all: {option}={text!r}: text is needed, and it is not empty")
         if options.get("message_id"):
             raise ValueError("publish_all: members get their ids from the set: pass unique_key= instead of message_id=")
+        check_payloads("publish_all", name, payloads)
         sets = self._keeper(alone=options.get("using") is not None).sets
         return await sets.publish(name, payloads, then, value, unique_key, key_of, broker, options)

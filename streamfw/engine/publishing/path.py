@@ -18,6 +18,7 @@ from streamfw.errors import Duplicate, PublishError, Rejected, Unavailable
 from streamfw.jobs.sending import Sender
 from streamfw.message import IfWaiting, Outgoing, Placed, Unique
 from streamfw.vocabulary.middleware import NextPublish, PublishMiddleware
+from streamfw.vocabulary.payloads import check_payloads
 from streamfw.vocabulary.publish_options import PublishOptions
 from streamfw.vocabulary.sizes import check_sizes
 
@@ -127,6 +128,8 @@ class PublishPath:
         self, name: str, payloads: Iterable[Any], key_of: Callable[[Any], str | None] | None, options: PublishOptions
     ) -> list[str | PublishError]:
         """See `Publisher.publish_many`."""
+        if type(payloads) is not list:  # a list is always right, and this saves it a call
+            check_payloads("publish_many", name, payloads)
         using = options.pop("using", None)
         unit = None if using is None else self.caller_transaction(using)
         answers: list[str | PublishError] = []

@@ -74,7 +74,8 @@ class Publisher(Generic[T]):
         """Publish many payloads together. Return one answer per payload, in order: its message id, or its error.
 
         `key_of`: returns the key of a payload. The other options apply to all. Raises `NotRunning`, and `ValueError` or
-        `TypeError` for malformed options.
+        `TypeError` for malformed options. A single dict, text or model in the place of `payloads` is logged, and its
+        parts are published.
         """
         return await self._bound().publish_many(self.name, payloads, key_of, options)
 

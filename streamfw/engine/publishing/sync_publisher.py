@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack, overload
 from streamfw.errors import NotRunning, PublishError
 from streamfw.orm.current import OfHandler
 from streamfw.util.waiting import run_here, run_in
+from streamfw.vocabulary.payloads import check_payloads
 
 from .publisher import Publisher
 
@@ -37,10 +38,13 @@ def of_this_thread(options: PublishOptions) -> PublishOptions:
 
 
 def read_here(
-    payloads: Iterable[T], key_of: Callable[[T], str | None] | None
+    method: str, name: str, payloads: Iterable[T], key_of: Callable[[T], str | None] | None
 ) -> tuple[list[T], Callable[[T], str | None] | None]:
     """Read the payloads and their keys in the caller's thread, because a query set of Django cannot be read in an event
-    loop. The returned function gives the keys in order. Unlike a lambda, it can be pickled."""
+    loop. The returned function gives the keys in order. Unlike a lambda, it can be pickled. `method` and `name`
+    describe the call in errors."""
+    if type(payloads) is not list:
+        check_payloads(method, name, payloads)
     listed = list(payloads)
     if key_of is None:
         return listed, None
@@ -84,7 +88,7 @@ class SyncPublisher(Generic[T]):
         **options: Unpack[PublishOptions],
     ) -> list[str | PublishError]:
         """Publish many payloads together. See `Publisher.publish_many`."""
-        payloads, key_of = read_here(payloads, key_of)
+        payloads, key_of = read_here("publish_many", self.name, payloads, key_of)
         publishing = self._publisher.publish_many(payloads, key_of=key_of, **of_this_thread(options))
         answers: list[str | PublishError] = self._blocking(publishing, options)
         return answers

@@ -1,0 +1,61 @@
+"""Recognises one payload that was given in the place of many."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import AsyncIterable, Iterable, Mapping
+from functools import lru_cache
+
+__all__ = ["check_payloads"]
+
+logger = logging.getLogger("streamfw")
+
+
+def check_payloads(method: str, name: object, payloads: object) -> None:
+    """Check the payloads that `method` is about to publish to `name`. Raises `TypeError` if they cannot be iterated.
+
+    A single payload that can be iterated, such as a dict, only gets a warning. A program may really mean its parts.
+    """
+    if not isinstance(name, str):  # the arguments may be swapped, which the check of the name explains
+        return
+    call, kind = f"{method} to {name!r}", type(payloads).__name__
+    if not isinstance(payloads, Iterable) and not hasattr(type(payloads), "__getitem__"):
+        raise TypeError(f"{call} takes a list or another iterable of payloads, not {kind}: {_remedy(payloads)}")
+    if (part := _part_of(payloads)) is not None:
+        _warn_once(call, kind, part)
+
+
+def _remedy(payloads: object) -> str:
+    if isinstance(payloads, AsyncIterable):
+        return "collect them first, with [one async for one in payloads]"
+    if inspect.isawaitable(payloads):
+        return "await the call that returns them"
+    return "for one message, write [payload], or call publish()"
+
+
+def _part_of(payloads: object) -> str | None:
+    """If `payloads` looks like one payload, return the name of the parts that iterating it yields."""
+    if isinstance(payloads, Mapping):
+        return "key"
+    if isinstance(payloads, str):
+        return "character"
+    if isinstance(payloads, bytes | bytearray | memoryview):
+        return "byte"
+    is_named_tuple = isinstance(payloads, tuple) and hasattr(payloads, "_fields")
+    # A model of pydantic yields its fields, unless its class has an `__iter__` of its own, as a list of models may.
+    iteration = getattr(type(payloads), "__iter__", None)
+    is_model = getattr(iteration, "__module__", None) in ("pydantic.main", "pydantic.v1.main")
+    return "field" if is_named_tuple or is_model else None
+
+
+@lru_cache(maxsize=256)
+def _warn_once(call: str, kind: str, part: str) -> None:
+    logger.warning(
+        "%s got one %s instead of a list of payloads, so each %s of it becomes a message (logged once). For one "
+        "message, write [payload], or call publish(). If you mean the %ss, write list(..) around it",
+        call,
+        kind,
+        part,
+        part,
+    )
