@@ -14,18 +14,17 @@ import math
 import random
 import re
 import time
-from contextlib import suppress
 from typing import Final, TypeVar
 
 from streamfw.brokerkit.leases.table import Failure
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.brokerkit.sql.database import Database, Work
 from streamfw.contracts.store.transactions import Terms
-from streamfw.contracts.store.watch import SilenceCheck
-from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw.errors import BrokerError, BrokerUnavailable
 
 from .dialect import MySqlDialect, dialect_of
 from .errors import DEADLOCK, Lost, failure, number
+from .handler_sessions import HandlerSessions
 from .link import Undecodable
 from .login import Login
 from .pool import Pool
@@ -41,7 +40,6 @@ SESSIONS: Final = 4
 # MariaDB's limits for idle transactions would replace wait_timeout.
 _OWN: Final = f"""{UTC}, innodb_lock_wait_timeout = 1, lock_wait_timeout = 1
   /*M! , idle_transaction_timeout = 0, idle_readonly_transaction_timeout = 0, idle_write_transaction_timeout = 0 */"""
-_TEMPORARY_TABLES: Final = "/*!80029 , xa_detach_on_prepare = off */"  # or MySQL refuses them in XA transactions
 _CLUSTERS: Final = {
     ("wsrep_on", "ON"): "Galera",
     ("group_replication_single_primary_mode", "OFF"): "Group Replication with several primaries",
@@ -50,7 +48,6 @@ _UNSUPPORTED: Final = (
     "%s is not supported: its locks do not reach every node or shard. Unless all connections lead to one primary, "
     "messages can be handled twice, out of order, or be lost"
 )
-_HANDLERS_IDLE: Final = 8 * 3600
 
 
 class MySqlDatabase(Database):
@@ -64,11 +61,8 @@ class MySqlDatabase(Database):
         idle = math.ceil(max(term_of(settings.lease), 10)) + 1
         self.shared, self._renewing = Pool(self.login, SESSIONS, idle, _OWN), Pool(self.login, 1, idle, _OWN)
         self.claims = Pool(self.login, 10_000, idle, _OWN)
-        self.handlers = Pool(self.login, settings.pool_size, _HANDLERS_IDLE, "autocommit = 0")
-        self.size, self.silence = settings.pool_size, SilenceCheck(self.timeout)
-        self.lenders: set[object] = set()  # ORMs that are known to use this database
-        self.has_xa, self.setup = settings.xa, "set autocommit = 0"  # the first statement of a handler's transaction
-        self._untold: BrokerError | None = None
+        self.handlers = HandlerSessions(self.login, settings, self.rows)
+        self._untold: BrokerError | None = None  # why the server refuses XA, until a warning has said so
 
     async def check_cluster(self) -> None:
         """Warn about servers that are not supported, and find out whether there are XA transactions."""
@@ -77,27 +71,8 @@ class MySqlDatabase(Database):
         clusters = [_CLUSTERS.get((name, value)) for name, value in variables]
         for cluster in filter(None, [*clusters, *re.findall("Vitess|PlanetScale", self.login.version)[:1]]):
             self.log.warning(_UNSUPPORTED, cluster)
-        if not self.has_xa:
-            return
-        link, name = await self.shared.take(), f"'streamfw {random.getrandbits(64)}'"
-        try:
-            with suppress(BrokerRefused):  # it needs the right session_variables_admin
-                await link.run(f"set autocommit = 1 {_TEMPORARY_TABLES}")
-                self.setup = f"set autocommit = 0 {_TEMPORARY_TABLES}"
-            await link.run(f"xa start {name}; xa end {name}; xa rollback {name}")
-        except BrokerRefused as error:
-            link.abort()
-            self.has_xa, self._untold = False, error
-        finally:
-            self.shared.give(link)
-
-    async def connect(self, blocking: bool) -> object:
-        """See `streamfw.contracts.store.sql.Origin`."""
-        link = await self.login.connect(f"wait_timeout = {_HANDLERS_IDLE}, autocommit = 0")
-        if not blocking:
-            return link.driver
-        link.close()  # it has found out whether the server has TLS
-        return await self.login.blocking(_HANDLERS_IDLE)
+        if self.handlers.has_xa and (refusal := await self.handlers.try_xa(self.shared)):
+            self._untold = refusal
 
     async def begin(self) -> int:
         """Connect, and choose the dialect. Return ``max_allowed_packet``."""
@@ -157,7 +132,7 @@ class MySqlDatabase(Database):
             text = "%s; without XA, a handler that commits by itself writes again at each retry"
             self.log.warning(text, self._untold)
             self._untold = None
-        return HandlerTransaction(self, terms.lender)
+        return HandlerTransaction(self.handlers, terms.lender)
 
     def failure(self, error: BrokerError) -> Failure | None:
         """See `Database.failure`."""
@@ -165,7 +140,7 @@ class MySqlDatabase(Database):
 
     async def close(self) -> None:
         """See `Database.close`."""
-        await self.silence.close()
-        for pool in (self.shared, self._renewing, self.claims, self.handlers):
+        await self.handlers.silence.close()
+        for pool in (self.shared, self._renewing, self.claims, self.handlers.pool):
             pool.close()
         await asyncio.sleep(0)  # transports close their sockets in the next turn

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from streamfw.brokerkit.sql.database import Work
 from streamfw.brokerkit.store.time_limits import limit_reached
@@ -24,12 +24,10 @@ from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 
 from .drivers import LentLink
 from .errors import DRIVER_ERRORS, number
+from .handler_sessions import HandlerSessions
 from .link import Link
 from .pool import Pool
 from .session import USUAL, MySqlSession, checks_snapshots
-
-if TYPE_CHECKING:
-    from .database import MySqlDatabase
 
 __all__ = ["IDENTITY", "UTC", "HandlerTransaction", "LongTransaction", "around_ours", "nothing"]
 
@@ -138,21 +136,21 @@ class HandlerTransaction(LongTransaction):
     connection: object = None
     loan: Loan | None = None
 
-    def __init__(self, database: MySqlDatabase, lender: Lender | None) -> None:
-        super().__init__(database.handlers, (database.setup,))
-        self._database, self._lender, self.watch = database, lender, StatementWatch()
+    def __init__(self, handlers: HandlerSessions, lender: Lender | None) -> None:
+        super().__init__(handlers.pool, (handlers.setup,))
+        self._handlers, self._lender, self.watch = handlers, lender, StatementWatch()
         self._session: Sequence[Any] = ()
         self._began = time.monotonic()
-        if database.has_xa:
+        if handlers.has_xa:
             name = f"'streamfw {os.urandom(12).hex()}'"
             self._before += (f"xa start {name}",)
             self._commit = f"xa end {name}", f"xa commit {name} one phase"
             self._rollback = f"xa end {name}", f"xa rollback {name}"
             self.chain = ";".join([*self._commit, self._before[-1]])
         if lender is not None:
-            to_ours, from_ours = around_ours(checks_snapshots(database.login.version))
+            to_ours, from_ours = around_ours(checks_snapshots(handlers.login.version))
             self._around = (to_ours,), (from_ours,)
-        elif not database.login.in_utc:
+        elif not handlers.login.in_utc:
             self._around = (_TO_UTC,), (_FROM_UTC,)
 
     async def connect(self, broke: Callable[[], None] | None = None) -> Link:
@@ -162,16 +160,16 @@ class HandlerTransaction(LongTransaction):
         return link
 
     async def _borrow(self, lender: Lender) -> None:
-        self.loan = loan = await lender.lend(self._database)
+        self.loan = loan = await lender.lend(self._handlers)
         if not hasattr(loan.driver, "get_autocommit"):
             raise BrokerRefused(f"MySQL: the ORM uses {type(loan.driver).__module__}, which is no driver of MySQL")
-        self._link = link = LentLink(loan.driver, self._database.timeout)
+        self._link = link = LentLink(loan.driver, self._handlers.timeout)
         self.connection, self.watch = loan.driver, loan.watch
-        if lender not in self._database.lenders:
-            own = await self._database.rows(f"select {IDENTITY}")
+        if lender not in self._handlers.lenders:
+            own = await self._handlers.rows(f"select {IDENTITY}")
             if (await link.send([f"select {IDENTITY}"])).rows[0][0] != own[0][0]:
                 raise BrokerRefused("MySQL: the ORM's connection does not lead to the broker's database")
-            self._database.lenders.add(lender)
+            self._handlers.lenders.add(lender)
         # XA cannot continue what a listener of the engine has begun.
         self._before = (*["commit"] * link.in_transaction, *self._before)
 
@@ -184,10 +182,10 @@ class HandlerTransaction(LongTransaction):
         self._began = time.monotonic()
         await self.run(first or nothing, ("savepoint streamfw",), (_SESSION,))
         self._session = self._answer.rows[0]
-        self._database.silence.add(self.watch, self._probe)
+        self._handlers.silence.add(self.watch, self._probe)
         if self.loan is None:
             vars(self.connection)["query"] = self._query
-            if not self._database.has_xa:
+            if not self._handlers.has_xa:
                 vars(self.connection).update(dict.fromkeys(_OF_OWNER, _refuse))
 
     async def _query(self, sql: str | bytes, unbuffered: bool = False) -> object:
@@ -204,7 +202,7 @@ class HandlerTransaction(LongTransaction):
         sql = "select substring_index(user(), '@', 1), (select command = 'Sleep' and time >= ? "
         sql += "from information_schema.processlist where id = ?)"
         session, user = self._session[:2]
-        ((asking, idle),) = await self._database.rows(sql, [int(self._database.timeout / 2), session])
+        ((asking, idle),) = await self._handlers.rows(sql, [int(self._handlers.timeout / 2), session])
         if asking == user and idle != 0 and still_waits() and (link := self._link) is not None:
             with suppress(BrokerRefused):
                 if idle:
@@ -212,7 +210,7 @@ class HandlerTransaction(LongTransaction):
             link.abort()
 
     async def _kill(self) -> None:
-        await self._database.rows(f"kill connection {self._session[0]:d}")
+        await self._handlers.rows(f"kill connection {self._session[0]:d}")
 
     def _limit_reached(self) -> BrokerRefused | None:
         """Explain a lost connection. MySQL has only the first of the limits."""
@@ -255,7 +253,7 @@ class HandlerTransaction(LongTransaction):
     async def close(self) -> None:
         """See `OpenTransaction.close`. The server would go on with a cancelled statement, and keep its locks."""
         link, loan, self.loan = self._link, self.loan, None
-        self._database.silence.remove(self.watch)
+        self._handlers.silence.remove(self.watch)
         if isinstance(link, Link):
             for name in ("query", *_OF_OWNER):
                 vars(link.driver).pop(name, None)

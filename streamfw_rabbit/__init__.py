@@ -13,7 +13,8 @@ from streamfw.vocabulary.parameters import DeliveryField
 from streamfw_rabbit.amqp.channel import Properties
 from streamfw_rabbit.stream.server_offsets import ServerOffsets
 from streamfw_rabbit.stream.stream import Stream
-from streamfw_rabbit.topology.queue import Exchange, RabbitQueue
+from streamfw_rabbit.topology.exchange import Exchange
+from streamfw_rabbit.topology.queue import RabbitQueue
 
 from .broker import RabbitBroker
 from .errors import TopologyMismatch

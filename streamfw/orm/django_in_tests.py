@@ -15,7 +15,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from streamfw.brokerkit.store.host import Host
 
-from .django import AtomicLoan, hooks_keep_context
+from .django_atomic import AtomicLoan, hooks_keep_context
 
 __all__ = ["SavepointLoan", "hooks_afterwards"]
 

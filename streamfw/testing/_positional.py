@@ -60,7 +60,7 @@ class PositionalBroker(Broker):
         self.commit_every = commit_every
         self.drain = drain
         self._logs: dict[str, list[list[Record | None]]] = {}
-        self._groups: dict[tuple[str, str], Group] = {}
+        self._groups: dict[tuple[str, str], Group[PositionalSource]] = {}
         self._turn = 0
 
     def new_connection(self) -> Connection:
@@ -93,7 +93,7 @@ class PositionalBroker(Broker):
             self._logs[name] = [[] for _ in range(self.partitions)]
         return self._logs[name]
 
-    def group(self, name: str, group: str) -> Group:
+    def group(self, name: str, group: str) -> Group[PositionalSource]:
         key = (name, group)
         if key not in self._groups:
             self._groups[key] = Group(self.partitions, self.drain)

@@ -3,18 +3,30 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from ._positional import PositionalSource
+from collections.abc import Iterable
+from typing import Generic, Protocol, TypeVar
 
 
-class Group:
+class Member(Protocol):
+    """A source in a group."""
+
+    def take_on(self, partition: int, start: int) -> None:
+        """Begin to read `partition` at the position `start`."""
+
+    async def give_up(self, partitions: Iterable[int], drain: float, abrupt: bool) -> None:
+        """Stop reading those of `partitions` that this member owns. Unless the change is `abrupt`, running handlers get
+        `drain` seconds to finish, and the member commits its positions."""
+
+
+M = TypeVar("M", bound=Member)
+
+
+class Group(Generic[M]):
     """A consumer group of one topic, with the owner and committed position of each partition."""
 
     def __init__(self, partitions: int, drain: float) -> None:
-        self.members: list[PositionalSource] = []
-        self.owner: dict[int, PositionalSource] = {}
+        self.members: list[M] = []
+        self.owner: dict[int, M] = {}
         self.committed: dict[int, int] = {}
         self._partitions = partitions
         self._drain = drain
@@ -38,7 +50,7 @@ class Group:
                     self.owner[partition] = member
                     member.take_on(partition, self.committed.get(partition, 0))
 
-    def _spread(self, rotate: bool) -> dict[int, PositionalSource]:
+    def _spread(self, rotate: bool) -> dict[int, M]:
         """Return the new owners. Members differ by one partition at most, with as few moves as possible."""
         if not self.members:
             return {}
@@ -51,7 +63,7 @@ class Group:
             }
         each, more = divmod(self._partitions, len(self.members))
         room = {m: each + (i < more) for i, m in enumerate(self.members)}
-        wanted: dict[int, PositionalSource] = {}
+        wanted: dict[int, M] = {}
         for partition, owner in self.owner.items():
             if room.get(owner, 0) > 0:
                 room[owner] -= 1

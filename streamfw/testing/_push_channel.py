@@ -6,14 +6,11 @@ import asyncio
 from bisect import insort
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import msgspec
 
 from streamfw.message import Outgoing
-
-if TYPE_CHECKING:
-    from ._push import PushBroker
 
 
 class Item(msgspec.Struct, frozen=True, gc=False):
@@ -47,12 +44,21 @@ class Queue:
         self.push()
 
 
+class Server(Protocol):
+    """What a channel needs from its broker. The channel adds each acknowledgement that it writes to `frames`."""
+
+    frames: int
+
+    def forget(self, channel: Channel) -> None:
+        """Remove a channel that has ended."""
+
+
 class Channel:
     """Both ends of a channel: tags from 1, a window, and a writer that writes once per turn of the event loop."""
 
     def __init__(
         self,
-        broker: PushBroker,
+        broker: Server,
         queue: Queue,
         window: int,
         receive: Callable[[int, Item], None],

@@ -32,7 +32,7 @@ import logging
 import random
 from collections.abc import Collection, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, Protocol, cast
 
 from aiokafka import AIOKafkaProducer, TopicPartition
 from aiokafka.errors import IllegalOperation, KafkaError, MessageSizeTooLargeError, ProducerFenced
@@ -44,6 +44,7 @@ from streamfw.errors import (
     BrokerUnavailable,
     PartitionRevoked,
     PublishError,
+    SettleError,
     TooLarge,
     Unavailable,
 )
@@ -60,10 +61,8 @@ from streamfw_kafka.protocol.requests import FindCoordinatorRequest, InitProduce
 from streamfw_kafka.publish.publisher import kind_of, record_of
 from streamfw_kafka.settings import Settings, client_arguments
 
+from .membership import Membership
 from .partition import UNKNOWN, KafkaDelivery, OwnedPartition
-
-if TYPE_CHECKING:
-    from .source import KafkaSource
 
 __all__ = ["KafkaTransaction", "Transactions", "id_of"]
 
@@ -75,6 +74,15 @@ OVERHEAD = 64 * 1024  # bytes of a record for key and headers
 CLOSE = 2.0
 _TRANSACTIONS, _CONCURRENT = 1, 51  # coordinator type; CONCURRENT_TRANSACTIONS: an older transaction is being ended
 _LASTS = 60_000  # milliseconds
+
+
+class GroupSource(Protocol):
+    """What a transaction needs from its source. `group` is replaced when the source joins its group again."""
+
+    group: Membership
+
+    async def settle(self, settlements: Sequence[Settlement]) -> Sequence[SettleError]:
+        """See `Source.settle`."""
 
 
 def id_of(prefix: str, tp: TopicPartition) -> str:
@@ -152,7 +160,7 @@ class Transactions:
                 return  # we must not use that id, so none of our processes did
             await asyncio.sleep(0.02)
 
-    async def producer(self, source: KafkaSource, part: OwnedPartition) -> AIOKafkaProducer:
+    async def producer(self, source: GroupSource, part: OwnedPartition) -> AIOKafkaProducer:
         """Return the producer of a partition. After a failure, start a new one if the partition is still ours."""
         producer = self._producers.get(part.tp)
         if producer is None or producer._sender.sender_task.done():
@@ -165,7 +173,7 @@ class Transactions:
             part.unsure = UNKNOWN
         return producer
 
-    async def committed(self, source: KafkaSource, part: OwnedPartition) -> int:
+    async def committed(self, source: GroupSource, part: OwnedPartition) -> int:
         """Return the committed offset. Call it after the producer has started, because then nobody else can change
         it."""
         found = await source.group.consumer.committed_offsets([part.tp], stable=True)
@@ -286,7 +294,7 @@ class KafkaTransaction(UnitOfWork):
     publishes = True
     connection: AIOKafkaProducer
 
-    def __init__(self, source: KafkaSource, transactions: Transactions, deliveries: Sequence[KafkaDelivery]) -> None:
+    def __init__(self, source: GroupSource, transactions: Transactions, deliveries: Sequence[KafkaDelivery]) -> None:
         self._source, self._transactions, self._deliveries = source, transactions, deliveries
         self._part = deliveries[0].part
         self._open = False

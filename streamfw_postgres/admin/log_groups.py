@@ -9,7 +9,8 @@ from streamfw.contracts.administration import LogStatus, QueueStatus
 from streamfw_postgres.wal.change import LogSource
 from streamfw_postgres.wal.gaps import Gap, gap_sentence
 from streamfw_postgres.wal.handover import former_slots
-from streamfw_postgres.wal.setup import LogServer, SlotStatus, read_slots
+from streamfw_postgres.wal.plans import LogServer
+from streamfw_postgres.wal.setup import SlotStatus, read_slots
 
 from .standby import read_standby
 

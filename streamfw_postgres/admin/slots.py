@@ -14,7 +14,8 @@ from streamfw.observe.findings import sentence
 from streamfw.util.quantities import mebibytes
 from streamfw_postgres.wal.gaps import Gap, gap_sentence
 from streamfw_postgres.wal.old_slots import left_on_primary, left_sentence
-from streamfw_postgres.wal.setup import LogServer, SlotStatus, read_slots
+from streamfw_postgres.wal.plans import LogServer
+from streamfw_postgres.wal.setup import SlotStatus, read_slots
 
 from .standby import StandbyState, read_standby
 

@@ -8,7 +8,7 @@ import msgspec
 
 from streamfw.errors import BrokerError
 from streamfw_postgres.optional_facts import fetch_facts
-from streamfw_postgres.wal.setup import LogServer
+from streamfw_postgres.wal.plans import LogServer
 
 __all__ = ["StandbyState", "read_standby"]
 

@@ -10,28 +10,27 @@ With a backlog, a commit also begins the transaction of the worker's next messag
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final, Self
+from typing import Final, NamedTuple, Self
 
 import asyncpg
 
 from streamfw.broker import Settlement
+from streamfw.brokerkit.leases.source import TableSource
 from streamfw.errors import LeaseLost
 from streamfw.outcome import Ack, Outcome
 from streamfw_postgres.history.tables import DONE, History, kept, removing
 from streamfw_postgres.schema.identifiers import placed
-from streamfw_postgres.sessions.pool import end, handed_on, is_ended
+from streamfw_postgres.sessions.pool import HandlerPool, end, handed_on, is_ended
 from streamfw_postgres.sessions.settings import Pooled
 from streamfw_postgres.store.scripts import Statement, run_script
-from streamfw_postgres.store.transaction import GUARD, UNGUARD, PooledTransaction
+from streamfw_postgres.store.transaction import GUARD, UNGUARD, PooledTransaction, Publisher
 
 from .deliveries import PostgresDelivery
+from .statements import Statements
 
-if TYPE_CHECKING:
-    from .queue_source import QueueSource
-
-__all__ = ["HandlerTransaction", "PooledTransaction", "handler_ack"]
+__all__ = ["HandlerTransaction", "PooledTransaction", "QueueFacts", "handler_ack"]
 
 _LOST: Final = "streamfw: a lease was lost"
 _IS: Final = "operator(pg_catalog.=)"
@@ -89,12 +88,33 @@ def _abandon(delivery: PostgresDelivery) -> None:
         end(connection)
 
 
+class QueueFacts(NamedTuple):
+    """What a handler's transaction must know about a queue to remove its rows.
+
+    `fence` returns the arguments that follow the tokens in `handler_ack`. They prove that this process still owns its
+    part of an ordered queue. For other queues there are none.
+    """
+
+    schema: str
+    history: History | None
+    statements: Statements
+    fence: Callable[[], tuple[int, ...]]
+
+
 class HandlerTransaction(PooledTransaction):
     """The transaction of some deliveries, which it settles too."""
 
-    def __init__(self, source: QueueSource, deliveries: Sequence[PostgresDelivery]) -> None:
-        super().__init__(source.pool, source.transaction_publisher())
+    def __init__(
+        self,
+        source: TableSource[PostgresDelivery],
+        queue: QueueFacts,
+        pool: HandlerPool,
+        publisher: Publisher,
+        deliveries: Sequence[PostgresDelivery],
+    ) -> None:
+        super().__init__(pool, publisher)
         self._source = source
+        self._queue = queue
         self._deliveries = deliveries
         self._ids: list[int] = []
 
@@ -123,12 +143,10 @@ class HandlerTransaction(PooledTransaction):
         return self._removal(self._ids, self._tokens, guarded, by_place)
 
     def _removal(self, ids: list[int], tokens: list[int], guarded: bool, by_place: bool = False) -> list[Statement]:
-        source, member = self._source, self._source.transaction_fence()
+        queue, member = self._queue, self._queue.fence()
         single = len(ids) == 1
         rows = (*ids, *tokens) if single else (ids, tokens)
-        ack = handler_ack(
-            source.schema, source.history, bool(member), single, guarded, by_place, source.statements.leased
-        )
+        ack = handler_ack(queue.schema, queue.history, bool(member), single, guarded, by_place, queue.statements.leased)
         # A plan from a time when the table was empty would scan all of it.
         return ["set local enable_seqscan = off", (ack, (*rows, *member))]
 
@@ -149,7 +167,7 @@ class HandlerTransaction(PooledTransaction):
         if self.terms.shared:
             return await self._open_with(script)
         if script[0] == "begin isolation level serializable":
-            finding = _finding(self._source.schema, [d.id for d in self._deliveries])
+            finding = _finding(self._queue.schema, [d.id for d in self._deliveries])
             if await self._removed(finding + script, by_place=True):
                 return
             await self.link.execute("rollback")  # a renewal may have moved a row
@@ -158,7 +176,7 @@ class HandlerTransaction(PooledTransaction):
         source, ours = self._source, set()
         if len(self._ids) > 1:
             await self.link.execute("rollback; begin; set local search_path = pg_catalog")
-            ours = {r[0] for r in await self.link.fetch(source.statements.ours, self._ids, self._tokens)}
+            ours = {r[0] for r in await self.link.fetch(self._queue.statements.ours, self._ids, self._tokens)}
         gone = [d for d in self._deliveries if d.id not in ours] or list(self._deliveries)
         source.lost(source.out.lose(gone))
         raise LeaseLost(gone[0], "the lease was lost before its transaction began")

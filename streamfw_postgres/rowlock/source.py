@@ -43,7 +43,10 @@ from streamfw_postgres.consume.deliveries import PostgresDelivery
 from streamfw_postgres.consume.host import Host
 from streamfw_postgres.consume.queue_source import QueueSource
 from streamfw_postgres.schema.headers import ASKING
+from streamfw_postgres.sessions.pool import is_ended
+from streamfw_postgres.sessions.settings import statement_settings
 from streamfw_postgres.sessions.shared import BorrowedConnection
+from streamfw_postgres.store.scripts import Statement
 
 from .attempt_journal import AttemptJournal
 from .commit import ClaimCommit
@@ -57,7 +60,7 @@ from .locked_claims import (
     nothing,
 )
 from .statements import LockStatements
-from .transaction import LeasedTransaction, MessageTransaction
+from .transaction import LeasedTransaction, LockedTransaction
 
 __all__ = ["LONGEST_CLAIM", "RowLockSource"]
 
@@ -470,7 +473,7 @@ class RowLockSource(QueueSource):
         claim = None if self.leases_first else rows[0].claim
         if type(claim) is LockedClaim and claim.open and isinstance(claim.holder, HandlerClaimConnection):
             return MessageTransaction(self, rows[0], claim, claim.holder)
-        return LeasedTransaction(self, rows)
+        return LeasedTransaction(self, self._facts, self.pool, self.transaction_publisher(), rows, self.lease)
 
     async def lease(self, deliveries: Sequence[PostgresDelivery]) -> None:
         """End the claims of these rows, so that they have a lease or are lost."""
@@ -527,3 +530,24 @@ class RowLockSource(QueueSource):
         await super()._register()
         if self._journal is not None:
             self._journal.consumer = self._claimer.consumer
+
+
+class MessageTransaction(LockedTransaction):
+    """The transaction that locks one row of the standard table."""
+
+    def __init__(
+        self, source: RowLockSource, delivery: PostgresDelivery, claim: LockedClaim, holder: HandlerClaimConnection
+    ) -> None:
+        super().__init__(source, source.transaction_publisher(), [delivery], claim, holder)
+        self._locks, self._delivery = source, delivery
+
+    def _ending(self) -> list[Statement]:
+        removal = self._locks.commit.removal(self._claim, [self._delivery.id])
+        return [statement_settings(), removal]
+
+    async def _committed(self) -> None:
+        self._locks.committed(self._claim, self._delivery)
+
+    async def _free(self) -> None:
+        self._locks.leases_first |= not is_ended(self.connection) and not self.connection.is_in_transaction()
+        await self._locks.broken(self._claim)

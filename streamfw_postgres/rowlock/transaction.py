@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import asyncio
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 from streamfw.broker import Settlement
 from streamfw.brokerkit.leases.rows import Row
@@ -19,31 +19,36 @@ from streamfw.brokerkit.leases.source import TableSource
 from streamfw.errors import BrokerRefused, LeaseLost
 from streamfw.outcome import Ack, Outcome
 from streamfw_postgres.consume.deliveries import PostgresDelivery
-from streamfw_postgres.consume.transaction import HandlerTransaction
+from streamfw_postgres.consume.transaction import HandlerTransaction, QueueFacts
 from streamfw_postgres.errors import DRIVER_ERRORS, translated
-from streamfw_postgres.sessions.pool import end, is_ended
-from streamfw_postgres.sessions.settings import handler_cut, statement_settings
+from streamfw_postgres.sessions.pool import HandlerPool, end, is_ended
+from streamfw_postgres.sessions.settings import handler_cut
 from streamfw_postgres.store.scripts import Statement, run_script
 from streamfw_postgres.store.transaction import GUARD, OWN_ROLE, UNGUARD, PostgresUnit, Publisher, forget_transaction
 
 from .locked_claims import HandlerClaimConnection, LockedClaim
 
-if TYPE_CHECKING:
-    from .source import RowLockSource
-
-__all__ = ["LeasedTransaction", "LockedTransaction", "MessageTransaction"]
+__all__ = ["LeasedTransaction", "LockedTransaction"]
 
 
 class LeasedTransaction(HandlerTransaction):
-    """The transaction of rows that share their claim with others. They are leased first."""
+    """The transaction of rows that share their claim with others. `lease` gives them a lease first."""
 
-    def __init__(self, source: RowLockSource, deliveries: Sequence[PostgresDelivery]) -> None:
-        super().__init__(source, deliveries)
-        self._locks = source
+    def __init__(
+        self,
+        source: TableSource[PostgresDelivery],
+        queue: QueueFacts,
+        pool: HandlerPool,
+        publisher: Publisher,
+        deliveries: Sequence[PostgresDelivery],
+        lease: Callable[[Sequence[PostgresDelivery]], Awaitable[None]],
+    ) -> None:
+        super().__init__(source, queue, pool, publisher, deliveries)
+        self._lease = lease
 
     async def __aenter__(self) -> Self:
         """See `HandlerTransaction.__aenter__`."""
-        await self._locks.lease(self._deliveries)
+        await self._lease(self._deliveries)
         return await super().__aenter__()
 
 
@@ -159,24 +164,3 @@ class LockedTransaction(PostgresUnit):
         await self._leave()
         if lost:
             raise self._holder.limit() or handler_cut(error) from error
-
-
-class MessageTransaction(LockedTransaction):
-    """The transaction that locks one row of the standard table."""
-
-    def __init__(
-        self, source: RowLockSource, delivery: PostgresDelivery, claim: LockedClaim, holder: HandlerClaimConnection
-    ) -> None:
-        super().__init__(source, source.transaction_publisher(), [delivery], claim, holder)
-        self._locks, self._delivery = source, delivery
-
-    def _ending(self) -> list[Statement]:
-        removal = self._locks.commit.removal(self._claim, [self._delivery.id])
-        return [statement_settings(), removal]
-
-    async def _committed(self) -> None:
-        self._locks.committed(self._claim, self._delivery)
-
-    async def _free(self) -> None:
-        self._locks.leases_first |= not is_ended(self.connection) and not self.connection.is_in_transaction()
-        await self._locks.broken(self._claim)

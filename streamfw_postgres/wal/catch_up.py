@@ -21,7 +21,7 @@ from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .change import COPY_PREFIX, WalMessages
 from .lineage import KEEPS_SLOTS
-from .setup import SlotPlan
+from .plans import SlotPlan
 
 __all__ = ["catch_up"]
 

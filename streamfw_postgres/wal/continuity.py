@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import asyncpg
 import msgspec
@@ -19,14 +19,12 @@ from streamfw.errors import BrokerUnavailable
 from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.schema.identifiers import placed
 
+from .change import Wal
 from .gaps import Gaps
 from .lineage import Lineage, Surroundings, is_from_upgrade, precedes_recovery, read_surroundings
+from .plans import LogServer, SlotPlan
 from .slot_records import SlotRecord, SlotRecords
 from .table_copies import carry_through_recovery, carry_through_upgrade
-
-if TYPE_CHECKING:
-    from .change import Wal
-    from .setup import LogServer, SlotPlan
 
 __all__ = ["Continuity", "carry_over", "forget", "unused_start"]
 

@@ -38,8 +38,8 @@ from . import table_copies
 from .change import COPY_PREFIX, Wal
 from .continuity import unused_start
 from .pgoutput import UNCHANGED, ChangedRow, LogicalMessage, Relation, Transaction, packed_values
+from .plans import LogServer, SlotPlan
 from .rows import key_of
-from .setup import LogServer, SlotPlan
 from .tables import Table, describe, lock, unseen_by
 
 __all__ = ["ORIGIN_SQL", "WRITERS_SQL", "Copier"]

@@ -32,8 +32,9 @@ from streamfw_postgres.schema.migrations import Migration, Part
 from .change import COPY_PREFIX, Wal
 from .gaps import Gaps, accept_gaps, read_gaps
 from .pgoutput import Event, LogicalMessage
+from .plans import LogServer, SlotPlan
 from .publications import check_number
-from .setup import DROP_SLOT_SQL, LogServer, Needs, SlotPlan, needs_of
+from .setup import DROP_SLOT_SQL, Needs, needs_of
 from .slot_records import SlotRecords
 
 __all__ = [

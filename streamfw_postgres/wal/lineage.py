@@ -10,15 +10,14 @@ changes, so a slot that it has made has missed nothing.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
 from streamfw_postgres.optional_facts import fetch_facts
 
-if TYPE_CHECKING:
-    from .setup import LogServer, SlotPlan
+from .plans import LogServer, SlotPlan
 
 __all__ = [
     "KEEPS_SLOTS",

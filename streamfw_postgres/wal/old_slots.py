@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from .setup import LogServer, SlotStatus, read_slots
+from .plans import LogServer
+from .setup import SlotStatus, read_slots
 
 __all__ = ["is_second_server", "left_on_primary", "left_sentence"]
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import asyncpg
 import msgspec
@@ -18,11 +18,9 @@ from streamfw_postgres.schema.identifiers import quoted
 
 from .change import OPERATIONS, Wal
 from .identities import GENERATED, PUBLISH_GENERATED, Entry, Member, advice, gap, prove_writes, trees, write_fault
+from .plans import SlotPlan
 from .shards import filter_of, modulus_of, remainder_of
 from .tables import check_readable
-
-if TYPE_CHECKING:
-    from .setup import SlotPlan
 
 __all__ = [
     "Review",

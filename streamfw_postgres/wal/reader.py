@@ -44,9 +44,10 @@ from .history import History, read_history
 from .invalidation import refuse_lost
 from .old_slots import left_on_primary, left_sentence
 from .pgoutput import ChangedRow, Commit, Event, LogicalMessage, Relation, in_runs
+from .plans import LogServer, SlotPlan
 from .positions import Positions
 from .routes import Routes
-from .setup import LogServer, SlotPlan, SlotStatus, read_slots
+from .setup import SlotStatus, read_slots
 from .shards import Share
 from .standby_lag import StandbyLag
 from .stream import ReplicationStream

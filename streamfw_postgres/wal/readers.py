@@ -23,10 +23,11 @@ from .copying import Copier
 from .failover import FailoverWatch
 from .fan_out import hazards
 from .handover import surplus_plans
+from .plans import LogServer, SlotPlan
 from .reader import LogReader
 from .routes import Routes
 from .rows import RowDecoder
-from .setup import LogServer, Needs, SlotPlan, create, needs_of, plans_of
+from .setup import Needs, create, needs_of, plans_of
 from .shards import Share
 from .slot_records import SLOTS
 from .source import WalSource

@@ -30,8 +30,9 @@ from .continuity import carry_over, forget
 from .copying import ORIGIN_SQL, WRITERS_SQL
 from .gaps import gap_sentence, read_gaps
 from .handover import former_slots, mark_of, surplus_plan
+from .plans import LogServer, SlotPlan
 from .publications import check_number, number_of, redivide, selects_nothing, subscribed
-from .setup import DROP_SLOT_SQL, LogServer, SlotPlan, create, needs_of, plans_of, read_slots
+from .setup import DROP_SLOT_SQL, create, needs_of, plans_of, read_slots
 from .slot_records import SlotRecords
 from .table_copies import USABLE_SQL
 

@@ -24,9 +24,9 @@ from .continuity import Continuity
 from .feed import Feed
 from .identities import trees
 from .pgoutput import UNCHANGED, ChangedRow, Event, Relation
+from .plans import SlotPlan
 from .publications import Review, review, subscribed
 from .reselect import Reselector
-from .setup import SlotPlan
 from .slot_records import RECORD
 from .tables import describe
 

@@ -3,7 +3,7 @@ gets a warning."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import asyncpg
 import msgspec
@@ -12,8 +12,7 @@ from streamfw.errors import BrokerRefused
 from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
-if TYPE_CHECKING:
-    from .setup import LogServer, SlotPlan
+from .plans import LogServer, SlotPlan
 
 __all__ = ["AS_STANDBY", "FAILOVER_SLOTS", "ServerFacts", "check_failover", "check_servers", "facts_of"]
 

@@ -17,18 +17,17 @@ from streamfw.util.cancellation import ended
 from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
-from .change import LogSource, Wal
+from .change import LogSource
 from .continuity import Continuity
 from .fan_out import foremost_sibling
 from .invalidation import REASON_SQL, refuse_lost, why_lost
+from .plans import LogServer, SlotPlan
 from .publications import Review, note_slot, publish, review
 from .server_checks import check_failover, check_servers, facts_of
 
 __all__ = [
     "DROP_SLOT_SQL",
-    "LogServer",
     "Needs",
-    "SlotPlan",
     "SlotStatus",
     "create",
     "needs_of",
@@ -62,46 +61,6 @@ select pg_is_wal_replay_paused(), setting::float8 / 1000 from pg_settings where 
 _SLOW: Final = 5.0  # seconds of creating a slot until a warning
 _CREATING: Final = 600  # seconds for one try
 _REPLAYED: Final = 60.0  # seconds that a standby may be behind, or wait for a transaction
-
-
-class LogServer(msgspec.Struct, frozen=True):
-    """The database with the changes, and the server whose log is read: the same one, or a standby of it. `schema`:
-    that of our tables."""
-
-    primary: DedicatedConnection
-    reader: DedicatedConnection
-    schema: str = "streamfw"
-    log_host: str = ""
-
-    @property
-    def is_standby(self) -> bool:
-        """Whether the log is read from a standby."""
-        return self.reader is not self.primary
-
-
-class SlotPlan(msgspec.Struct, frozen=True):
-    """A slot with its publication, and the sources that read it. `shard`: which one of `shards`."""
-
-    slot: str
-    publication: str
-    sources: tuple[LogSource, ...]
-    shard: int = 0
-    shards: int = 1
-
-    @property
-    def tables(self) -> list[Wal]:
-        """The sources that are tables."""
-        return [source for source in self.sources if isinstance(source, Wal)]
-
-    @property
-    def is_surplus(self) -> bool:
-        """True if the slot belongs to no shard, because their number changes."""
-        return self.shard >= self.shards
-
-    @property
-    def failover(self) -> bool:
-        """True if standbys are to keep the slot."""
-        return any(source.failover for source in self.sources)
 
 
 class Needs(msgspec.Struct, frozen=True):

@@ -20,7 +20,7 @@ from streamfw_postgres.optional_facts import fetch_facts
 
 from .gaps import Gaps
 from .lineage import TIMELINE_SQL
-from .setup import LogServer, SlotPlan
+from .plans import LogServer, SlotPlan
 
 __all__ = ["StandbyLag"]
 

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from streamfw_postgres.optional_facts import fetch_facts
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.schema.migrations import Migration, Part
 
-if TYPE_CHECKING:
-    from .setup import LogServer, SlotPlan
+from .plans import LogServer, SlotPlan
 
 __all__ = [
     "CONFIRM_SQL",

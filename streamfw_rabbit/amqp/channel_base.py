@@ -8,7 +8,7 @@ import itertools
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, Final, Protocol, TypeVar
 
 import aiormq
 from pamqp import commands
@@ -19,9 +19,6 @@ from streamfw_rabbit.errors import DRIVER_ERRORS, ChannelGone, Closed, closing_e
 from . import frame_writer as _frames
 from . import properties as _content
 from .channel import NACKED, OPEN, ChannelCounters, FieldTable, Properties, RawDelivery, Receipts, Returned, Transport
-
-if TYPE_CHECKING:
-    from .connection import ServerConnection
 
 __all__ = ["BaseChannel", "finished", "told"]
 
@@ -61,13 +58,22 @@ async def finished(call: Coroutine[Any, Any, T], calls: set[asyncio.Task[Any]]) 
     return task.result()
 
 
+class ConnectionState(Protocol):
+    """What every channel reads from its connection. `ServerConnection` describes these attributes."""
+
+    frame_max: int
+    server_version: tuple[int, ...]
+    blocked_since: float | None
+    closed: Closed | None
+
+
 class BaseChannel(ABC):
     """A `Channel` on top of an aiormq channel (`library`), which handles AMQP's synchronous calls. The derived class
     reads and writes frames. It calls `_confirmed`, `_was_returned` and `_ended`, and implements `_send`."""
 
     transport: ClassVar[Transport]
 
-    def __init__(self, connection: ServerConnection, library: aiormq.Channel, confirms: bool) -> None:
+    def __init__(self, connection: ConnectionState, library: aiormq.Channel, confirms: bool) -> None:
         self.library = library
         self.number = library.number
         self.channel_id = next(_channel_ids)

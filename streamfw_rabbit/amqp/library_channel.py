@@ -131,6 +131,7 @@ class _Frames(asyncio.Queue[Any]):
 
 class LibraryChannel(BaseChannel):
     transport: ClassVar[Transport] = "aiormq"
+    _connection: ServerConnection
 
     def __init__(self, connection: LibraryConnection, number: int, confirms: bool) -> None:
         library = connection.library_channel(number, confirms)

@@ -18,7 +18,8 @@ from streamfw_rabbit.amqp.message_headers import key_of, malformed, with_expirat
 from streamfw_rabbit.consume.delivery import RabbitDelivery
 from streamfw_rabbit.settings import Declare, Settings
 from streamfw_rabbit.topology.declarations import Plan, group_queue, retries
-from streamfw_rabbit.topology.queue import QUEUE_NAME, Exchange, KeyFrom, RabbitQueue, name_mistake, type_mistakes
+from streamfw_rabbit.topology.exchange import Exchange
+from streamfw_rabbit.topology.queue import QUEUE_NAME, KeyFrom, RabbitQueue, name_mistake, type_mistakes
 from streamfw_rabbit.topology.server_versions import argument_mistakes
 
 from .identity import Seen, StreamIdentity, Trail

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import Final, TypeAlias
 
 from streamfw.broker import Route
 from streamfw.errors import Unsupported
@@ -17,8 +17,7 @@ from streamfw.message import Headers, Outgoing
 from streamfw_rabbit.amqp.channel import FieldValue
 from streamfw_rabbit.amqp.message_headers import properties_of
 
-if TYPE_CHECKING:
-    from .queue import Binding, Exchange
+from .exchange import Binding, Exchange
 
 __all__ = ["routes_of"]
 

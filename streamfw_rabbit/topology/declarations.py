@@ -31,7 +31,8 @@ from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import AccessRefused, ChannelGone, NotFound, PreconditionFailed, TopologyMismatch
 from streamfw_rabbit.settings import Declare, Settings
 
-from .queue import EXCHANGE_NAME, Binding, Exchange, RabbitQueue, name_mistake
+from .exchange import Binding, Exchange
+from .queue import EXCHANGE_NAME, RabbitQueue, name_mistake
 from .retry_queues import LEVELS, RETRY, Ladder
 from .server_versions import ACTIVE_BY_PRIORITY, QUORUM_PRIORITIES, Version, require, require_arguments
 

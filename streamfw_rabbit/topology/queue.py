@@ -1,4 +1,4 @@
-"""`RabbitQueue` and `Exchange`: the options that only RabbitMQ has, for use in `@subscriber`."""
+"""`RabbitQueue`: the options that only RabbitMQ has, for use in `@subscriber`."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ from streamfw_rabbit.amqp.channel import FieldValue
 from streamfw_rabbit.settings import LEAST_LIMIT, Declare
 
 from .bindings import routes_of
+from .exchange import Binding, Exchange
 from .server_versions import argument_mistakes
 
-__all__ = ["Binding", "Exchange", "QueueType", "RabbitQueue", "name_mistake"]
+__all__ = ["QueueType", "RabbitQueue", "name_mistake"]
 
 QueueType: TypeAlias = Literal["quorum", "classic"]
 Overflow: TypeAlias = Literal["drop-head", "reject-publish", "reject-publish-dlx"]
@@ -30,31 +31,6 @@ QUEUE_NAME: Final = 255
 EXCHANGE_TYPES: Final = ("direct", "fanout", "topic", "headers")
 # The characters that pamqp allows in declarations.
 _LEGAL: Final = re.compile(r"[a-zA-Z0-9-_.:@#,/+ ]*")
-
-
-class Exchange(msgspec.Struct, frozen=True, repr_omit_defaults=True):
-    """An exchange: ``Exchange("events", "topic")``.
-
-    - `type`: ``direct``, ``fanout``, ``topic``, ``headers``, or the type of a server plugin.
-    - `durable`, `internal`, `auto_delete`, `arguments`: as in AMQP.
-    - `declare`: the same as for `RabbitQueue` (default: that of the bound queue).
-    """
-
-    name: str
-    type: str = "topic"
-    durable: bool = True
-    internal: bool = False
-    auto_delete: bool = False
-    arguments: Mapping[str, Any] = {}
-    declare: Declare | None = None
-
-
-class Binding(msgspec.Struct, frozen=True, repr_omit_defaults=True):
-    """A binding. `key` may be empty. `arguments` are for a ``headers`` exchange."""
-
-    exchange: Exchange
-    key: str = ""
-    arguments: Mapping[str, FieldValue] = {}
 
 
 @renamed_method("place", "queue_of")

@@ -6,8 +6,8 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any, cast
 
+from streamfw_postgres.wal.plans import LogServer, SlotPlan
 from streamfw_postgres.wal.reader import LogReader
-from streamfw_postgres.wal.setup import LogServer, SlotPlan
 from streamfw_postgres.wal.shards import Share
 
 

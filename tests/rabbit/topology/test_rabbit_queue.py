@@ -13,7 +13,7 @@ from streamfw.testing._memory import StandIn
 from streamfw_rabbit import Exchange, MemoryOffsets, RabbitBroker, RabbitQueue, Stream
 from streamfw_rabbit.settings import Declare, parsed
 from streamfw_rabbit.topology.declarations import group_queue, plan_of, retries
-from streamfw_rabbit.topology.queue import Binding
+from streamfw_rabbit.topology.exchange import Binding
 from streamfw_rabbit.topology.server_versions import argument_mistakes, require, require_arguments
 
 BROKER = RabbitBroker("amqp://h")

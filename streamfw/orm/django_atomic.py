@@ -1,0 +1,162 @@
+"""Runs Django's ``atomic()`` block, and its ``on_commit`` hooks, as the transaction of a message.
+
+Django has one connection per thread, but the transaction of a message passes through several threads. So the
+transaction has a connection of its own, which replaces a thread's connection while that thread works for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager
+from contextvars import Context
+from functools import partial
+
+from django.db import Error, connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from streamfw.brokerkit.private.asgiref import move_locals_here
+from streamfw.brokerkit.store.host import in_handler_thread
+from streamfw.contracts.store.sql import Loan
+from streamfw.contracts.store.watch import StatementWatch, ended_within
+from streamfw.orm.base import is_lost
+from streamfw.outcome import Ack, as_outcome
+from streamfw.unit_of_work import context_after_commit
+
+__all__ = ["AtomicLoan", "hooks_keep_context"]
+
+
+class AtomicLoan(Loan):
+    """An ``atomic()`` block on `connection`. `give_back` receives the connection after the block has ended."""
+
+    def __init__(self, connection: BaseDatabaseWrapper, give_back: Callable[[BaseDatabaseWrapper], None]) -> None:
+        self._connection, self._give_back = connection, give_back
+        self._atomic = transaction.atomic(using=connection.alias)
+        self.watch, self._earlier_hooks = StatementWatch(), 0
+
+    @contextmanager
+    def _in_this_thread(self) -> Generator[None, None, None]:
+        alias = self._connection.alias
+        own, connections[alias] = connections[alias], self._connection
+        try:
+            yield
+        finally:
+            connections[alias] = own
+
+    async def opened(self) -> Loan:
+        """Begin the transaction, and return this loan."""
+        try:
+            await in_handler_thread(self._open)
+        except BaseException:
+            await self.end(False)
+            raise
+        return self
+
+    def _open(self) -> None:
+        with self._in_this_thread():
+            self._atomic.__enter__()
+        self.driver = self._connection.connection
+
+    def handle(self) -> object:
+        """See `Loan.handle`."""
+        return self._connection
+
+    def call(self, handler: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> object:
+        """See `Loan.call`."""
+        self._earlier_hooks = len(self._connection.run_on_commit)
+        with (
+            self._in_this_thread(),
+            self._connection.execute_wrapper(self._watched),
+            hooks_keep_context(self._connection),
+        ):
+            try:
+                result = handler(*args, **kwargs)
+            except Ack as raised:
+                result = raised
+        if self._connection.needs_rollback and isinstance(as_outcome(result), Ack | None):
+            raise ended_within("transaction.atomic()")
+        return result
+
+    def _watched(self, execute: Callable[..., object], sql: object, *rest: object) -> object:
+        if isinstance(sql, str):
+            sql = self.watch.cleaned(sql, scripts=self._connection.vendor == "postgresql")
+        with self.watch.statement(sql if isinstance(sql, str) else ""):
+            return execute(sql, *rest)
+
+    async def join(self, for_step: bool = False) -> None:
+        """See `Loan.join`. Django begins its savepoints at once."""
+        if self._connection.needs_rollback:
+            raise ended_within("transaction.atomic()")
+
+    async def forget_call(self) -> None:
+        """See `Loan.forget_call`."""
+        self._connection.needs_rollback = False
+        del self._connection.run_on_commit[self._earlier_hooks :]
+
+    def own_error(self, error: Exception) -> Exception:
+        """See `Loan.own_error`."""
+        try:
+            with self._connection.wrap_database_errors:
+                raise error
+        except (Error, type(error)) as raised:
+            return raised
+
+    async def end(self, commit: bool) -> None:
+        """See `Loan.end`."""
+        try:
+            await in_handler_thread(partial(self._end, commit))
+        finally:
+            self._give_back(self._connection)
+
+    def _end(self, commit: bool) -> None:
+        connection = self._connection
+        opened = connection.in_atomic_block
+        # Every hook is made robust: a hook that fails must not skip the others, which may belong to other messages.
+        # The lambda is needed because Django logs the name of a failed hook, and a `partial` has no name.
+        connection.run_on_commit = [(ids, lambda hook=hook: hook(), True) for ids, hook, _ in connection.run_on_commit]
+        try:
+            if opened:
+                with self._in_this_thread():
+                    self._atomic.__exit__(None if commit else Exception, None, None)
+        finally:
+            if not opened or getattr(connection, "pool", None) or self.lost or is_lost(connection.connection):
+                connection.close()
+
+
+@contextmanager
+def hooks_keep_context(connection: BaseDatabaseWrapper) -> Generator[None, None, None]:
+    """Let each ``on_commit`` hook that is registered in this block keep the context variables that were set at its
+    registration. The hook would otherwise lose them, because it runs in another thread. If several messages share a
+    commit, it also runs among the hooks of those messages."""
+    if "on_commit" in vars(connection):  # an outer block has replaced the method already
+        yield
+        return
+    register = connection.on_commit
+
+    def on_commit(func: Callable[[], object], robust: bool = False) -> None:
+        register(_in_this_context(func) if callable(func) else func, robust)
+
+    vars(connection)["on_commit"] = on_commit
+    try:
+        yield
+    finally:
+        vars(connection).pop("on_commit", None)
+
+
+def _in_this_context(hook: Callable[[], object]) -> Callable[[], None]:
+    context = context_after_commit()
+
+    def run_hook() -> None:
+        context.run(_run_hook, hook, context)
+
+    vars(run_hook)["__wrapped__"] = hook
+    return run_hook
+
+
+def _run_hook(hook: Callable[[], object], context: Context) -> None:
+    move_locals_here(context)
+    try:
+        hook()
+    except BaseException as error:
+        if isinstance(error, Exception | SystemExit | KeyboardInterrupt):
+            raise
+        raise RuntimeError(f"the hook raised {error!r}") from error  # Django would skip the other hooks

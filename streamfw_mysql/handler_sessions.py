@@ -1,0 +1,71 @@
+"""The connections on which the transactions of handlers run, and what the server allows on them."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Sequence
+from contextlib import suppress
+from typing import Final, Protocol
+
+from streamfw.brokerkit.sql.database import Record
+from streamfw.contracts.store.watch import SilenceCheck
+from streamfw.errors import BrokerRefused
+
+from .login import Login
+from .pool import Pool
+from .settings import Settings
+
+__all__ = ["HandlerSessions"]
+
+_IDLE: Final = 8 * 3600  # seconds that a handler's session may be idle
+# Without this setting, MySQL refuses temporary tables in XA transactions.
+_TEMPORARY_TABLES: Final = "/*!80029 , xa_detach_on_prepare = off */"
+
+
+class _Query(Protocol):
+    def __call__(self, sql: str, values: Sequence[object] = ()) -> Awaitable[Sequence[Record]]: ...
+
+
+class HandlerSessions:
+    """What the transactions of all handlers in a process share. It is also the `Origin` from which an ORM connects.
+
+    - `rows` runs a query on one of streamfw's own connections, so it also works while a handler's connection is busy.
+    - `setup` is the first statement of each transaction. `has_xa` says whether the transactions use XA.
+    - `lenders` has the ORMs that are known to use the broker's database.
+    """
+
+    def __init__(self, login: Login, settings: Settings, rows: _Query) -> None:
+        self.login = login
+        self.rows = rows
+        self.size = settings.pool_size
+        self.timeout = settings.command_timeout
+        self.pool = Pool(login, self.size, _IDLE, "autocommit = 0")
+        self.silence = SilenceCheck(self.timeout)
+        self.lenders: set[object] = set()
+        self.has_xa = settings.xa
+        self.setup = "set autocommit = 0"
+
+    async def try_xa(self, pool: Pool) -> BrokerRefused | None:
+        """Run an empty XA transaction on a connection of `pool`. If the server refuses it, turn XA off and return the
+        server's error."""
+        link, name = await pool.take(), f"'streamfw {random.getrandbits(64)}'"
+        try:
+            with suppress(BrokerRefused):  # the setting needs the right session_variables_admin
+                await link.run(f"set autocommit = 1 {_TEMPORARY_TABLES}")
+                self.setup = f"set autocommit = 0 {_TEMPORARY_TABLES}"
+            await link.run(f"xa start {name}; xa end {name}; xa rollback {name}")
+        except BrokerRefused as error:
+            link.abort()
+            self.has_xa = False
+            return error
+        finally:
+            pool.give(link)
+        return None
+
+    async def connect(self, blocking: bool) -> object:
+        """See `streamfw.contracts.store.sql.Origin`."""
+        link = await self.login.connect(f"wait_timeout = {_IDLE}, autocommit = 0")
+        if not blocking:
+            return link.driver
+        link.close()  # this connection was only opened to find out whether the server has TLS
+        return await self.login.blocking(_IDLE)
