@@ -43,9 +43,11 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
     typed = os.environ.get("COMP_WORDS") or os.environ.get("_TYPER_COMPLETE_ARGS", "")
     words = typed.split()[1:] if _COMPLETION in os.environ else arguments
     try:
+        import rich  # noqa: F401 - typer would miss it only later, with a traceback
+
         from .commands import make_program
 
-        program = make_program(words[0] if words else None)
+        program = make_program(next((word for word in words if not word.startswith("-")), ""))
     except ImportError as error:
         package = (error.name or "").partition(".")[0]
         if package not in ("typer", "rich"):

@@ -5,58 +5,101 @@ An entry point names a function, or a `typer.Typer` for a group. Only the reques
 
 from __future__ import annotations
 
-from importlib.metadata import EntryPoint, entry_points, version
+from importlib.metadata import EntryPoint, entry_points
 from typing import Annotated, Final
 
 import typer
 
-from streamfw.config.brokers import missing_package
+from streamfw import __version__
 
-from .output import show_errors
 from .typer_help import Program
 
-__all__ = ["make_program"]
+__all__ = ["SUMMARIES", "make_program"]
 
 _GROUP: Final = "streamfw.commands"
-_FUNCTIONS: Final = (
-    "run",
-    "check",
-    "create_groups",
-    "status",
-    "publish",
-    "fire",
-    "peek",
-    "purge",
-    "discard",
-    "forget",
-    "dashboard",
-    "asyncapi",
-    "alerts",
-)
-_OWN: Final = {name.replace("_", "-"): f"{name}:{name}" for name in _FUNCTIONS}
-_OWN.update({"discard": "purge:discard", "dlq": "dlq:commands", "jobs": "jobs:commands"})
+_OWN: Final = {
+    "run": "run:run",
+    "check": "check:check",
+    "create-groups": "create_groups:create_groups",
+    "status": "status:status",
+    "publish": "publish:publish",
+    "fire": "fire:fire",
+    "peek": "peek:peek",
+    "purge": "purge:purge",
+    "discard": "purge:discard",
+    "forget": "forget:forget",
+    "dashboard": "dashboard:dashboard",
+    "asyncapi": "asyncapi:asyncapi",
+    "alerts": "alerts:alerts",
+    "dlq": "dlq:commands",
+    "jobs": "jobs:commands",
+}
+
+SUMMARIES: Final = {
+    "run": "Run an app until SIGINT or SIGTERM, then drain.",
+    "check": "Show an app's subscribers and guarantees, or its mistakes.",
+    "create-groups": "Create an app's groups on its brokers, without running it.",
+    "status": "Show what waits at each name, and who consumes it.",
+    "publish": "Publish a message, and print its id.",
+    "fire": "Publish a firing of a schedule now.",
+    "peek": "Show waiting messages. They stay in their queue.",
+    "purge": "Discard all that waits for one group.",
+    "discard": "Discard one message, or make it a dead letter.",
+    "forget": "Remove a group that no longer runs, with its messages.",
+    "dashboard": "Show queues, subscribers and dead letters in a browser.",
+    "asyncapi": "Print the AsyncAPI 3 document of an app.",
+    "alerts": "Print alert rules for Prometheus.",
+    "dlq": "Look at dead letters, put them back, or discard them.",
+    "jobs": "List jobs, or show or cancel one by its id.",
+    "capture": "Send the changes of Postgres tables to another broker.",
+    "kafka": "Look at consumer groups of Kafka, move or forget them.",
+    "mysql": "Look after the tables of the MySQL broker.",
+    "postgres": "Look after the tables of the Postgres broker.",
+    "sqs": "Serve the API of Amazon SQS from Postgres.",
+}
+"""What ``streamfw --help`` says about the commands that come with streamfw, so that it need not import them."""
 
 
 def make_program(only: str | None = None) -> typer.Typer:
-    """Return the program with `only` one command, which starts faster, or with all if there is none of this name."""
+    """Return the program with `only` one command, which starts faster. Without `only`, all commands are imported.
+
+    If no command has the name `only`, the program can merely list its commands, or say that the name is wrong.
+    """
     points = {name: EntryPoint(name, f"{__package__}.{target}", _GROUP) for name, target in _OWN.items()}
     if only not in points:
         points |= {point.name: point for point in entry_points(group=_GROUP) if point.name not in _OWN}
     program = Program(name="streamfw", no_args_is_help=True)
     program.callback()(_common)
-    for point in [points[only]] if only in points else points.values():
-        try:
-            command: object = point.load()
-            if isinstance(command, typer.Typer):
-                program.add_typer(command, name=point.name)
-            elif callable(command):
-                program.command(point.name)(command)
-            else:
-                raise TypeError("a function or a typer.Typer is needed")
-        except Exception as error:  # one package must not break the other commands
-            missing = missing_package(error) if isinstance(error, ImportError) else None
-            _add_broken(program, point.name, f"this needs {missing}" if missing else f"{point.value}: {error!r}")
+    if only in points:
+        _add(program, points[only])
+        return program
+    for name, point in points.items():
+        if only is not None and name in SUMMARIES:
+            program.command(name, help=SUMMARIES[name])(_only_listed)
+        else:
+            _add(program, point)
     return program
+
+
+def _only_listed() -> None:
+    raise AssertionError("a command that is named on the command line is imported")
+
+
+def _add(program: Program, point: EntryPoint) -> None:
+    try:
+        command: object = point.load()
+        if isinstance(command, typer.Typer):
+            program.add_typer(command, name=point.name)
+        elif callable(command):
+            program.command(point.name)(command)
+        else:
+            raise TypeError("a function or a typer.Typer is needed")
+    except ImportError as error:
+        from streamfw.config.brokers import missing_package
+
+        _add_broken(program, point.name, f"this needs {missing_package(error)}")
+    except Exception as error:  # one package must not break the other commands
+        _add_broken(program, point.name, f"{point.value}: {error!r}")
 
 
 def _add_broken(program: Program, name: str, why: str) -> None:
@@ -64,13 +107,15 @@ def _add_broken(program: Program, name: str, why: str) -> None:
 
     @program.command(name, help="Not available: run it to see why.", add_help_option=False, context_settings=anything)
     def broken() -> None:
+        from .output import show_errors
+
         show_errors([ImportError(why)])
         raise typer.Exit(1)
 
 
 def _show_version(wanted: bool) -> None:
     if wanted:
-        print(f"streamfw {version('streamfw')}")
+        print(f"streamfw {__version__}")
         raise typer.Exit
 
 

@@ -11,7 +11,7 @@ import typer
 from typer.core import TyperArgument, TyperCommand, TyperGroup
 from typer.models import ArgumentInfo
 
-from streamfw.observe.logs import without_passwords
+from streamfw.errors.passwords import without_passwords
 from streamfw.util.printable import printable
 
 __all__ = ["Program"]

@@ -6,8 +6,12 @@ import sys
 from pathlib import Path
 
 import pytest
+import typer
 
 from streamfw.cli import main
+from streamfw.cli.commands import SUMMARIES, make_program
+
+pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[3]
 POINTS = """[streamfw.commands]
@@ -55,6 +59,22 @@ def test_a_broken_package_breaks_only_its_command(run):
     assert code == 0 and all(f" {name} " in text for name in ("ping", "absent", "postgres", "kafka", "capture"))
     assert run("absent", "x", "--y") == (1, "", "error: this needs shop_absent; is its package installed?\n")
     assert "a function or a typer.Typer is needed" in run("wrong")[2]
+
+
+@pytest.mark.parametrize("arguments", [["--help"], ["--version"], [], ["statsu"]])
+def test_listing_the_commands_imports_none_of_them(arguments):
+    code = f"""import atexit, sys
+from streamfw.cli import main
+heavy = ("streamfw_", "streamfw.app", "streamfw.broker", "streamfw.cli.output", "asyncio")
+atexit.register(lambda: print([name for name in sys.modules if name.startswith(heavy)]))
+main({arguments})"""
+    ended = subprocess.run([sys.executable, "-c", code], text=True, capture_output=True, check=False)
+    assert "streamfw" in ended.stdout + ended.stderr
+    assert ended.stdout.splitlines()[-1] == "[]"
+
+
+def test_each_command_has_its_summary():
+    assert set(typer.main.get_command(make_program()).commands) == set(SUMMARIES)
 
 
 def test_drivers_load_late_and_name_their_extra():
