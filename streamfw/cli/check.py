@@ -3,6 +3,9 @@ broker."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from typing import Annotated
+
 import typer
 
 from streamfw.app import App
@@ -13,7 +16,7 @@ from streamfw.engine.assembly.built import Built, BuiltSubscriber, subscriptions
 from streamfw.errors import StreamError, redact
 
 from .app_loading import app_or_tasks, load_app
-from .guarantees import guarantees_of
+from .guarantees import by_handlers, guarantees_of, notable_guarantees
 from .moving import show_moves
 from .output import (
     BrokerUrl,
@@ -34,10 +37,14 @@ __all__ = ["check"]
 
 
 @reporting
-def check(app: AppName = None, broker: BrokerUrl = None) -> None:
+def check(
+    app: AppName = None,
+    broker: BrokerUrl = None,
+    all_: Annotated[bool, typer.Option("--all", help="Show every guarantee, also the usual ones.")] = False,
+) -> None:
     """Build an app without running it, and show its subscribers and their guarantees, or all mistakes (exit code 1).
 
-    With --broker, build it on that broker. Shows everything that would differ, and which subscribers could not move.
+    With --broker, build it on that broker. Shows what would differ, and which subscribers could not move.
     """
     app = app_or_tasks(app)
     loaded = load_app(app)
@@ -52,7 +59,11 @@ def check(app: AppName = None, broker: BrokerUrl = None) -> None:
         show_errors(built, "the app cannot be built:")
         raise typer.Exit(1)
     _show_subscribers(app, built)
-    _show_guarantees(built)
+    if all_:
+        _show_all_guarantees(built)
+    elif broker is None or not isinstance(here, Built):  # otherwise the changes have been shown
+        _show_notable_guarantees(built)
+    _show_limits(built)
     _show_unread(built)
     # An app without subscribers may only publish, from a program that has its own configuration.
     for _, text in loaded.likely_mistakes(whole_process=bool(built.subscribers)):
@@ -109,20 +120,40 @@ def _broker(name: str, broker: Broker) -> str:
 # -- guarantees
 
 
-def _show_guarantees(built: Built) -> None:
+def _show_all_guarantees(built: Built) -> None:
     groups: dict[tuple[str, tuple[tuple[str, str], ...]], list[BuiltSubscriber]] = {}
     for one in built.subscribers:
         rows = guarantees_of(one, built.brokers[one.broker], built.store)
         groups.setdefault((one.broker, tuple(rows.items())), []).append(one)
     for (name, lines), subscribers in groups.items():
-        broker = built.brokers[name]
-        handlers = dict.fromkeys(handler_of(one) for one in subscribers)  # a relay reads two queues
-        say(f"\nGuarantees on {_broker(name, broker)} for {', '.join(handlers)}", "bold")
-        shown = table("", "")
-        shown.show_header = False
-        for what, words in lines:
-            shown.add_row(what, cell(words))
-        console().print(shown)
+        _show_rows(built, name, [handler_of(one) for one in subscribers], lines)
+
+
+def _show_notable_guarantees(built: Built) -> None:
+    """Show each guarantee that is special once, with the handlers that have it."""
+    for name, broker in built.brokers.items():
+        rows = [
+            (handler_of(one), notable_guarantees(one, broker, built.store).items())
+            for one in built.subscribers
+            if one.broker == name
+        ]
+        for handlers, lines in by_handlers(rows).items():
+            _show_rows(built, name, handlers, lines)
+    if built.subscribers:
+        say("The other guarantees hold as usual: --all shows them.")
+
+
+def _show_rows(built: Built, name: str, handlers: Iterable[str], lines: Iterable[tuple[str, str]]) -> None:
+    names = ", ".join(dict.fromkeys(handlers))  # a relay reads two queues
+    say(f"Guarantees on {_broker(name, built.brokers[name])} for {names}", "bold")
+    shown = table("", "")
+    shown.show_header = False
+    for what, words in lines:
+        shown.add_row(what, cell(words))
+    console().print(shown)
+
+
+def _show_limits(built: Built) -> None:
     for name, broker in built.brokers.items():
         count = broker.connections(subscriptions_at(name, built.subscribers))
         if count is not None:

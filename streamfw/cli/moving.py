@@ -13,7 +13,7 @@ from streamfw.observe.differences import differences
 from streamfw.observe.promises import Facts
 
 from .calls import REFUSED, Uses, providers
-from .guarantees import guarantees_of, in_store
+from .guarantees import by_handlers, guarantees_of, in_store
 from .meanings import Meaning, Side, changed_meanings
 from .output import console, handler_of, say, source_of, table
 
@@ -121,7 +121,7 @@ def _show_calls(
 
 
 def _show_changes(here: Built, moved: Sequence[BuiltSubscriber], there: Broker, url: str, store: str | None) -> None:
-    groups: dict[Changes, list[str]] = {}
+    of_handlers: list[tuple[str, Changes]] = []
     built = {one.declaration.where: one for one in moved}
     for one in here.subscribers:
         after = built.get(one.declaration.where)
@@ -140,12 +140,11 @@ def _show_changes(here: Built, moved: Sequence[BuiltSubscriber], there: Broker, 
         else:
             continue
         now = _words(one, here.brokers["default"], here.store)
-        groups.setdefault(_changes(now, then), []).append(handler_of(one))
-    for changes, handlers in groups.items():
-        if not changes:
-            say(f"\nNothing would change for {', '.join(handlers)}.")
-            continue
-        say(f"\nWhat would change for {', '.join(handlers)}", "bold")
+        of_handlers.append((handler_of(one), _changes(now, then)))
+    if unchanged := [handler for handler, changes in of_handlers if not changes]:
+        say(f"\nNothing would change for {', '.join(unchanged)}.")
+    for handlers, changes in by_handlers(of_handlers).items():
+        say(f"What would change for {', '.join(handlers)}", "bold")
         shown = table("", f"on {here.brokers['default'].describe()}", f"on {url}")
         for change in changes:
             shown.add_row(*change)

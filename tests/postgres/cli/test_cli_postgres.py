@@ -170,7 +170,7 @@ def test_a_refused_message_is_told(run: Run) -> None:
 
 def test_check_on_postgres(run: Run, tmp_path: Path) -> None:
     (tmp_path / "postgres_shop.py").write_text(SERVICE)
-    code, out, _ = run("check", "postgres_shop:app")
+    code, out, _ = run("check", "postgres_shop:app", "--all")
     assert code == 0
     assert "delivered again, also after a crash" in out
     assert "counted by the broker" in out

@@ -6,16 +6,19 @@ import itertools
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from importlib.metadata import EntryPoint, version
+from importlib.metadata import EntryPoint
 from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
+from streamfw import __version__
 from streamfw.broker import Broker, Capabilities, Connection
 from streamfw.cli.program import program
 from streamfw.config import brokers as config
 from streamfw.observe.guarantees import guarantees
+
+pytestmark = pytest.mark.slow
 
 SHOP = """
 from streamfw import App, Batch, subscriber
@@ -109,7 +112,9 @@ def rows(text: str) -> list[list[str]]:
 
 
 def test_version(run: Run) -> None:
-    assert run("--version") == (0, f"streamfw {version('streamfw')}\n", "")
+    assert run("--version") == (0, f"streamfw {__version__}\n", "")
+    changelog = (Path(__file__).parents[3] / "CHANGELOG.md").read_text()
+    assert changelog.partition("\n## ")[2].split()[0] == __version__.partition(".dev")[0]
 
 
 def test_help_names_every_command(run: Run) -> None:
@@ -232,13 +237,22 @@ def test_check_shows_the_subscribers(run: Run, module: str) -> None:
 
 
 def test_check_says_what_is_guaranteed(run: Run, module: str) -> None:
-    text = run("check", f"{module}:app")[1]
+    text = run("check", f"{module}:app", "--all")[1]
     of_ordered, of_unordered = text.split("Guarantees on memory:// for ")[1:]
     assert of_ordered.startswith("ship\n") and ["retries", "kept in this process for their pause"] in rows(of_ordered)
     assert of_unordered.startswith("bill\n") and "given back to the broker" in of_unordered
     assert "messages are in memory and die with it" in text
     assert "over all processes of a group, by key" in text
     assert "16,777,216 bytes" in text
+
+
+def test_check_shows_only_what_is_special_and_each_thing_once(run: Run, module: str) -> None:
+    text = run("check", f"{module}:app")[1]
+    of_both, of_ordered = text.split("Guarantees on memory:// for ")[1:]
+    assert of_both.startswith("ship, bill\n") and text.count(" delivery ") == 1
+    assert of_ordered.startswith("ship\n") and "over all processes of a group, by key" in of_ordered
+    assert "16,777,216 bytes" not in text
+    assert "--all shows them" in text
 
 
 def test_each_broker_has_its_guarantees(run: Run, module: str) -> None:
@@ -288,7 +302,7 @@ def test_check_tells_a_mistake_of_the_configuration(run: Run, module: str, tmp_p
 
 
 def test_who_could_move(run: Run, module: str) -> None:
-    code, text, _ = run("check", f"{module}:audited", "--broker", "memory://user:hidden@there")
+    code, text, _ = run("check", f"{module}:audited", "--broker", "memory://user:hidden@there", "--all")
     assert "hidden" not in text
     assert code == 0
     cells = rows(text)
@@ -306,7 +320,7 @@ def test_the_configured_options_stay_with_their_kind_of_broker(
     assert run("check", f"{module}:app", "--broker", "memory://")[0] == 0
     del sys.modules[module]
     (tmp_path / "streamfw.toml").write_text("[brokers.default]\nurl = 'memory://'\nmax_body = 33\n")
-    assert "33 bytes" in run("check", f"{module}:app", "--broker", "memory://other")[1]
+    assert "33 bytes" in run("check", f"{module}:app", "--broker", "memory://other", "--all")[1]
 
 
 def test_a_move_says_what_would_change(run: Run, module: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -321,9 +335,13 @@ def test_a_move_says_what_would_change(run: Run, module: str, monkeypatch: pytes
     assert ["ship", "orders", "no", "ordered_by='key': the broker keeps no order over a group of processes"] in cells
     assert any(cell[:3] == ["pay", "paid", "no"] and "the broker has no transactions" in cell[3] for cell in cells)
     assert ["bill", "bills", "yes"] in cells
-    _, of_ship, of_bill, of_pay = text.split("What would change for ")
+    parts = [part.partition("\n") for part in text.split("What would change for ")[1:]]
+    of_ship, of_bill, of_pay = (
+        "".join(table for handlers, _, table in parts if name in handlers) for name in ("ship", "bill", "pay")
+    )
+    assert text.count("no delayed publishing") == 1
     key, where = "on postgres://localhost/x", "on poor://user@there"
-    assert of_ship.startswith("ship\n") and [key, where] in rows(of_ship)
+    assert [key, where] in rows(of_ship)
     ordered = "over all processes of a group, by key, where ordered_by= asks for it"
     assert ["order", ordered, "lost: messages of one key could overtake each other"] in rows(of_ship)
     assert "transactions" not in of_ship
@@ -470,7 +488,7 @@ def test_a_move_that_changes_nothing(run: Run, module: str) -> None:
 
 
 def test_attempts_of_ordered_subscribers_on_postgres(run: Run, module: str) -> None:
-    code, text, error = run("check", f"{module}:kept")
+    code, text, error = run("check", f"{module}:kept", "--all")
     assert (code, error) == (0, "")
     assert ["pay", "paid", "shop", "postgres://localhost/x", "1", "none", "yes", "no limit", "paid.dead"] in rows(text)
     of_ship, of_others = text.split("Guarantees on postgres://localhost/x for ")[1:]
