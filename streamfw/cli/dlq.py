@@ -8,8 +8,9 @@ from typing import Annotated, TypeVar
 import msgspec
 import typer
 
-from streamfw.broker import Connection, DeadLetters
+from streamfw.broker import Connection, DeadLetters, Subscription
 from streamfw.contracts.administration import Administration
+from streamfw.errors import BrokerError
 from streamfw.jobs.requeues import reopening
 from streamfw.message import ERROR_PLACE, ORIGIN_ATTEMPT, Message
 from streamfw.observe.depths import Depth
@@ -47,6 +48,7 @@ from .output import (
     say,
     say_json,
     table,
+    warn,
 )
 from .status import depths_of
 from .typer_help import Program
@@ -74,6 +76,7 @@ class _Where(msgspec.Struct):
     broker: str | None
     app: str | None
     group: str | None
+    meant: str | None = None  # set by `do`: `name` is empty, and its own dead letters wait at this name
 
     def do(self, work: Callable[[DeadLetters], Awaitable[T]]) -> T:
         """Connect, and return what `work` returns. Raises `CommandError` if there is no such queue."""
@@ -84,9 +87,39 @@ class _Where(msgspec.Struct):
             letters = await Administration.of(connection).dead_letters(self.name)
             if not await letters.list(1):
                 await require_queue(connection, self.name, place.subscriptions)
+                self.meant = await _with_dead_letters_of(self.name, connection, place.subscriptions)
+                if self.meant is not None:
+                    self._point_to(self.meant)
             return await work(reopening(of_group(letters, self.group), connection))
 
         return on_broker(place.broker, connected)
+
+    def _point_to(self, meant: str) -> None:
+        command = proposed("dlq", "list", meant)
+        warn(f"the dead letters of {self.name} are at {meant}, so give that name. `{command}` shows them.")
+
+    def nothing(self) -> str:
+        """Return the words for a result without letters."""
+        if self.meant is not None:
+            return f"Nothing is at {self.name} itself. Its dead letters are at {self.meant}."
+        if self.group is not None:
+            return f"{self.name} has no dead letters of group {self.group}."
+        return f"{self.name} is empty."
+
+
+async def _with_dead_letters_of(name: str, connection: Connection, known: Sequence[Subscription]) -> str | None:
+    """Return a name at which dead letters of the queue `name` wait, or None."""
+    if name.endswith(".dead"):
+        return None
+    declared = [one.dead_letter for one in known if one.name == name and one.dead_letter]
+    for other in dict.fromkeys([*declared, f"{name}.dead"]):
+        try:
+            letters = await Administration.of(connection).dead_letters(other)
+            if await letters.list(1):
+                return other
+        except BrokerError:  # the user did not ask for this name, and may have no right to read it
+            continue
+    return None
 
 
 # -- every name
@@ -133,12 +166,13 @@ def list_letters(
         read = all_of(found, lambda some: len(matching(some, search)) >= end) if search else found.list(end)
         return matching(await read, search)[skip:end]
 
-    letters = _Where(name, broker, app, group).do(page)
+    where = _Where(name, broker, app, group)
+    letters = where.do(page)
     if json:
         say_json(as_records(letters[:limit]))
         return
     if not letters:
-        say("No dead letter matches --search and --skip." if search or skip else _nothing(name, group))
+        say("No dead letter matches --search and --skip." if search or skip else where.nothing())
         return
     shown = table("id", "time (UTC)", "origin", "attempt", "error", right=("attempt",))
     for letter in letters[:limit]:
@@ -156,22 +190,19 @@ def list_letters(
         say(f"{alive} of these {len(letters)} are no dead letters{_meant(name)}", "yellow")
 
 
-def _nothing(name: str, group: str | None) -> str:
-    return f"{name} is empty." if group is None else f"{name} has no dead letters of group {group}."
-
-
 @commands.command("errors")
 @reporting
 def errors(
     name: Name, broker: BrokerUrl = None, app: AppOption = None, group: Group = None, json: AsJson = False
 ) -> None:
     """Count the oldest 10,000 dead letters by the type and the place of their error."""
-    letters = _Where(name, broker, app, group).do(lambda found: found.list(_LOOKED_AT))
+    where = _Where(name, broker, app, group)
+    letters = where.do(lambda found: found.list(_LOOKED_AT))
     columns = ("letters", "error", "place", "origin", "oldest")
     rows = [
         (len(one.letters), one.error, one.place, one.origin, one.letters[0].message_id) for one in by_error(letters)
     ]
-    if needs_table([dict(zip(columns, row, strict=True)) for row in rows], json, _nothing(name, group)):
+    if needs_table([dict(zip(columns, row, strict=True)) for row in rows], json, where.nothing()):
         shown = table(*columns, right=("letters",))
         for count, error, *facts in rows:
             shown.add_row(number(count), cell(error.replace("\n", "; ")), *map(cell, facts))
@@ -199,7 +230,7 @@ def show(
     for letter in () if json else letters[:limit]:
         _show(letter)
     if not letters and not ids and not json:
-        say(_nothing(name, group))
+        say(where.nothing())
     if missing := sorted(set(ids or ()) - {letter.message_id for letter in letters}):
         raise CommandError(f"not in {name}: {', '.join(missing)}")
 

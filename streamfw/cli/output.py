@@ -51,6 +51,7 @@ __all__ = [
     "show_errors",
     "source_of",
     "table",
+    "warn",
 ]
 
 P = ParamSpec("P")
@@ -87,6 +88,11 @@ def say(text: str, style: str = "") -> None:
     if line != text:
         console().print()
     console().print(Text(one_line(line), style=style), soft_wrap=True)
+
+
+def warn(text: str) -> None:
+    """Print a warning in one line on stderr, where it does not disturb a program that reads the result."""
+    console(stderr=True).print(Text.assemble(("warning: ", "bold yellow"), one_line(text)), soft_wrap=True)
 
 
 def say_json(value: object) -> None:

@@ -19,14 +19,14 @@ from rich.progress import Progress
 from streamfw.broker import Broker
 from streamfw.config.reading import read
 from streamfw.errors import PublishError, StreamError
-from streamfw.message import EXPIRES, Headers, Outgoing, new_message_id, with_due
+from streamfw.message import CONTENT_TYPE, EXPIRES, Headers, Outgoing, new_message_id, with_due
 from streamfw.outbox.waiting import Waiting
 from streamfw.util.printable import one_line
 from streamfw.vocabulary.sizes import check_sizes
 
 from .brokers import Place, built_of, missing_data, not_memory, place_of
 from .lines import BadLine, json_lines
-from .output import AppOption, BrokerUrl, CommandError, console, counted, reporting, show_errors
+from .output import AppOption, BrokerUrl, CommandError, console, counted, reporting, show_errors, warn
 
 __all__ = ["publish"]
 
@@ -92,7 +92,23 @@ def publish(
             first.body = _whole(file, longest)
         if body.lower().endswith((".jsonl", ".ndjson")):
             _note("The whole file is one message. --lines sends one for each line.")
+    if CONTENT_TYPE not in first.headers:
+        _warn_of_broken_json(first.body)
     asyncio.run(_publish(target, waiting, first, count))
+
+
+def _warn_of_broken_json(body: bytes) -> None:
+    """Warn of a body that looks like an attempt at JSON. It is no error, because subscribers may take any bytes."""
+    if not body.lstrip(b" \t\r\n'").startswith((b"{", b"[")):
+        return
+    try:
+        msgspec.json.decode(body, type=msgspec.Raw)
+    except (msgspec.DecodeError, RecursionError) as error:
+        warn(
+            f"the body is published as it is, but a handler that expects JSON will make it a dead letter: {error}. "
+            "JSON needs double quotes around names and text, and true, false and null in lower case. In a shell, "
+            """write '{"id": 1}'. On Windows, or for a long body, give @FILE."""
+        )
 
 
 def _target(message: Outgoing, place: Place, url: str | None, app: str | None) -> tuple[Broker, Waiting | None]:

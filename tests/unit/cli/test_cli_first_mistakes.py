@@ -1,0 +1,70 @@
+"""What the commands answer to the mistakes of a first hour."""
+
+import asyncio
+
+import pytest
+from typer.testing import CliRunner
+
+from streamfw import App, subscriber
+from streamfw.cli.commands import make_program
+from tests.helpers import eventually
+
+
+@pytest.fixture
+def url(tmp_path):
+    return f"sqlite:///{tmp_path}/queues.db"
+
+
+@pytest.fixture
+def run(url):
+    async def run(*arguments):
+        return await asyncio.to_thread(CliRunner().invoke, make_program(arguments[0]), [*arguments, "--broker", url])
+
+    return run
+
+
+@pytest.mark.parametrize("command", ["list", "show", "errors", "requeue --all", "purge --all --yes", "list --json"])
+async def test_the_name_of_a_queue_leads_to_its_dead_letters(url, run, command):
+    @subscriber("orders", attempts=1)
+    async def ship(order: int) -> None:
+        raise ValueError("no tea")
+
+    async with App(ship, broker=url).running() as app:
+        await app.publish("orders", 1)
+        await eventually(lambda: app.snapshot().subscribers[0].counters["dead"])
+    verb, *options = command.split()
+    answer = await run("dlq", verb, "orders", *options)
+    assert "the dead letters of orders are at orders.dead" in answer.stderr
+    assert f"streamfw dlq list orders.dead --broker {url}" in answer.stderr
+    assert "is empty" not in answer.stdout
+    assert "no tea" in (await run("dlq", "list", "orders.dead")).stdout
+
+
+@pytest.mark.parametrize(
+    ("body", "is_broken"),
+    [
+        ("{'id': 1}", True),
+        ("{id: 1}", True),
+        ("'{id: 1}'", True),
+        ('{"paid": True}', True),
+        ('{"id": 1}', False),
+        ("plain text", False),
+    ],
+)
+async def test_a_body_that_is_nearly_json_is_published_with_a_warning(run, body, is_broken):
+    answer = await run("publish", "orders", body)
+    assert answer.exit_code == 0
+    assert ("JSON needs double quotes" in answer.stderr) == is_broken
+
+
+@pytest.mark.filterwarnings("ignore:.*orders")
+@pytest.mark.parametrize("pattern", ["orders.*", "orders.#", "orders.{kind}"])
+async def test_status_does_not_offer_to_discard_what_a_pattern_was_meant_to_get(url, run, pattern):
+    @subscriber(pattern)
+    async def ship(order: int) -> None: ...
+
+    async with App(ship, broker=url).running() as app:
+        await app.publish("orders.created", 1)
+    shown = " ".join((await run("status")).stdout.split())
+    assert f"The subscriber of {pattern} does not get them" in shown
+    assert "purge" not in shown
