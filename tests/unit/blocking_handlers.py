@@ -15,7 +15,7 @@ from typing import Annotated, Any
 import msgspec
 
 from streamfw import Attempt, Backoff, DeadLetter, Drop, Header, Message, PartialFailure, Retry, subscriber
-from streamfw.engine.runtime.offload import dispatch as blocking
+from streamfw.util import handler_process
 
 
 class Order(msgspec.Struct):
@@ -189,5 +189,10 @@ def variables(order: Order) -> Done:
     return Done(order.id, VARIABLE.get(), 1, "", None, "", b"")
 
 
-if blocking.IN_CHILD and os.environ.get("REFUSE_TO_BE_IMPORTED"):
+if handler_process.IN_CHILD and os.environ.get("REFUSE_TO_BE_IMPORTED"):
     raise ImportError("not in this process")
+
+
+@subscriber("nothing", run_in="process")
+def takes_nothing() -> str:
+    return "done"

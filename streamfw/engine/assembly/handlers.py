@@ -88,7 +88,7 @@ class HandlerCompiler:
             decoder=decoder,
             components=app.components,
             attempts=d.attempts,
-            needs_body=d.schedule is None,
+            periodic=d.schedule is not None,
             transactional=bool(d.transactional),
             dependencies=d.dependencies,
             answers=d.replies_to is not None or (broker is not None and broker.capabilities.replies),

@@ -38,7 +38,7 @@ def compile_call(
     decoder: DecoderOfSource = lambda annotation: None,
     components: Sequence[Component] = (),
     attempts: int | None = None,
-    needs_body: bool = True,
+    periodic: bool = False,
     answers: bool = False,
     transactional: bool = False,
     dependencies: Sequence[object] = (),
@@ -49,7 +49,7 @@ def compile_call(
     - `decoder`: returns the source's own decoder for an annotation, or None to use the codec.
     - `components`: those of the app. They may fill parameters.
     - `attempts`: the subscriber's limit, which a `LastAttempt` parameter is compared with.
-    - `needs_body`: a parameter must take the body. Periodic work may do without.
+    - `periodic`: the handler is periodic work, so a parameter with ``Depends`` is never taken for the body.
     - `answers`: messages may ask for a reply, so a handler that returns nothing answers with null.
     """
     read = partial(
@@ -64,7 +64,7 @@ def compile_call(
     )
     reader, providers = read(), Providers()
     if reader.dependent or dependencies:
-        may_be_body = needs_body and reader.body is None and len(reader.dependent) == 1 and not dependencies
+        may_be_body = not periodic and reader.body is None and len(reader.dependent) == 1 and not dependencies
         providers = read_providers(reader, dependencies)
         if may_be_body and (plain_reader := _depends_as_body(read(), reader)) is not None:
             body_decoding(plain_reader, codec, decoder)
@@ -73,8 +73,6 @@ def compile_call(
     for mistake in providers.context_mistakes:
         reader.error(mistake)
     reader.refuse_further_bodies()
-    if needs_body and reader.body is None and not reader.errors and not reader.takes_message:
-        reader.error("no parameter takes the body: the first one without a marker does")
     body = body_decoding(reader, codec, decoder)
     if reader.errors:
         raise ExceptionGroup(f"{where} cannot be called", reader.errors)

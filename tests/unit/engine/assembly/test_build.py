@@ -205,7 +205,6 @@ def test_sources(source: object) -> None:
 
 
 async def two_bodies(a: Order, b: Order) -> None: ...
-async def no_body(tenant: Annotated[str, Header("tenant")]) -> None: ...
 async def no_annotation(order) -> None: ...  # type: ignore[no-untyped-def]
 async def splat(order: Order, *more: Order) -> None: ...
 async def positional(order: Order, /) -> None: ...
@@ -224,7 +223,6 @@ async def generator(order: Order) -> AsyncIterator[int]:
     ("handler", "text"),
     [
         (two_bodies, "parameters 'a' and 'b' both look like the body: exactly one parameter is without a marker"),
-        (no_body, "no parameter takes the body"),
         (no_annotation, "parameter 'order' has no annotation"),
         (splat, "parameter 'more': *args"),
         (positional, "parameter 'order': *args, **kwargs and positional-only"),
@@ -369,7 +367,7 @@ class TestTheAppItself:
             assert found.startswith("brokers.default")
 
     def test_what_is_no_handler(self) -> None:
-        assert mistake(App("orders")).startswith("'orders': is not marked with @subscriber")  # type: ignore[arg-type]
+        assert mistake(App("orders")).startswith("subscribers: 'orders' is text")  # type: ignore[arg-type]
 
     def test_a_subscriber_without_what_it_subscribes_to(self) -> None:
         with pytest.raises(TypeError, match="needs what it subscribes to"):

@@ -50,7 +50,7 @@ MISTAKES: dict[str, tuple[str, tuple[str, ...], dict[str, str], tuple[str, ...]]
         ("this one is a generator",),
     ),
     "two bodies": (handler(parameters="order: Order, other: Order"), CHECK, {}, ("mark the other (Header, State",)),
-    "no body": (handler(parameters=""), CHECK, {}, ("no parameter takes the body",)),
+    "no annotation": (handler(parameters="order"), CHECK, {}, ("parameter 'order' has no annotation",)),
     "a list of handlers": (
         '@subscriber("orders")\nasync def ship(order: Order): ...\napp = App([ship])',
         CHECK,
