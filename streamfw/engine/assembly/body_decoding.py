@@ -8,7 +8,6 @@ from typing import Any, NamedTuple, TypeAlias, get_args, get_origin
 from streamfw.codec import Codec, KeyedDecoder
 from streamfw.message import Message, MessageBatch, Tombstone
 
-from .faststream_markers import faststream_mistake
 from .parameter_reader import ParameterReader, may_be_none
 
 __all__ = ["BodyDecoding", "DecoderOfSource", "body_decoding"]
@@ -36,7 +35,8 @@ def body_decoding(reader: ParameterReader, codec: Codec, of_source: DecoderOfSou
     if reader.batch:
         if get_origin(hint) not in (list, Sequence):
             advice = "; list[Message] has keys and headers" if hint in (Message, MessageBatch) else ""
-            reader.error(f"parameter {name!r} takes a batch, so it is a list[...], not {hint!r}{advice}")
+            no_list = f"parameter {name!r} takes a batch, so it is a list[...], not {hint!r}{advice}"
+            reader.error(reader.foreign_mistake(name, hint) or no_list)
             return BodyDecoding()
         hint = get_args(hint)[0]
         if hint is Message:
@@ -48,7 +48,7 @@ def body_decoding(reader: ParameterReader, codec: Codec, of_source: DecoderOfSou
         decode = own or codec.decoder(bytes if is_optional_bytes else hint)
     except Exception as error:  # msgspec raises TypeError, and a custom codec may raise anything.
         undecodable = f"parameter {name!r}: a body cannot be decoded as {hint!r}: {error}"
-        reader.error(faststream_mistake(name, hint) or undecodable)
+        reader.error(reader.foreign_mistake(name, hint) or undecodable)
         return BodyDecoding()
     # A child process has neither the source's decoder nor the message's key.
     child_can_decode = own is None and not reader.batch and not isinstance(decode, KeyedDecoder)

@@ -32,6 +32,7 @@ from streamfw.vocabulary.parameters import (
     UnitConnection,
 )
 
+from .driver_types import driver_mistake
 from .faststream_markers import faststream_mistake
 from .header_values import constrained, header_getter
 from .injection import Injected
@@ -52,8 +53,8 @@ class ParameterReader:
     - `headers`: local variables of the call, each with the name of the function that reads its value from the headers.
     - `body`: the name and annotation of the parameter that takes the body. `further_bodies` are other parameters
       without a marker, which is a mistake.
-    - `of_faststream`: the errors for parameters that only FastStream can fill. They apply only if there are
-      `further_bodies`, because a single such parameter can be the body.
+    - `foreign`: the errors from `foreign_mistake`. They apply only if there are `further_bodies`, because a codec may
+      be able to decode the body into a single such parameter.
     - `dependent`: the parameters with ``Depends``, with their annotations. They have no argument yet.
 
     `Compiled` describes the attributes that it takes over.
@@ -87,7 +88,7 @@ class ParameterReader:
         self.headers: dict[str, str] = {}
         self.body: tuple[str, Any] | None = None
         self.further_bodies: list[str] = []
-        self.of_faststream: list[str] = []
+        self.foreign: list[str] = []
         self.takes_message = False
         self.dependent: list[tuple[Parameter, Any]] = []
         self.states: dict[str, Any] = {}
@@ -133,8 +134,8 @@ class ParameterReader:
         """Report it if several parameters have no marker, so that each of them looks like the body."""
         if self.body is None or not self.further_bodies:
             return
-        if self.of_faststream:
-            for mistake in self.of_faststream:
+        if self.foreign:
+            for mistake in self.foreign:
                 self.error(mistake)
             self.body = None  # It may be one of these parameters, which must not be reported again as undecodable.
             return
@@ -145,6 +146,10 @@ class ParameterReader:
             "one class (a msgspec.Struct, dataclass or pydantic model) and take that. Otherwise mark the other "
             "(Header, State, Attempt, ..), as in Annotated[Pool, State]"
         )
+
+    def foreign_mistake(self, name: str, hint: Any, default: object = None) -> str | None:
+        """Return the error for a parameter that asks for an object of FastStream or of a database driver, or None."""
+        return faststream_mistake(name, hint, default) or driver_mistake(name, hint, self.transactional, self.place)
 
     def read_marked(self, parameter: Parameter, hint: Any) -> bool:
         """Read a parameter of the handler or of a provider. Return False if nothing says where its value comes from."""
@@ -194,8 +199,8 @@ class ParameterReader:
             each = "_plain(one)" if self.place == "process" else "one"
             self.fill(messages, f"[{each} for one in message.messages]")
         else:
-            if (mistake := faststream_mistake(name, hint, parameter.default)) is not None:
-                self.of_faststream.append(mistake)
+            if (mistake := self.foreign_mistake(name, hint, parameter.default)) is not None:
+                self.foreign.append(mistake)
             if self.body is None:
                 self.decode_body_as(name, hint)
                 self.fill(name, BODY)

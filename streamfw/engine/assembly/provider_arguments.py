@@ -139,7 +139,9 @@ def _fill(reader: ParameterReader, provider: Provider, parameter: Parameter, hin
             _from_body(reader, provider, parameter.replace(default=default), kind, name)
         if name not in reader.arguments and default is not Parameter.empty:
             reader.fill(name, reader.define(f"_default_{name}", default))
-        elif name not in reader.arguments and (mistake := faststream_mistake(parameter.name, hint, parameter.default)):
+        elif name not in reader.arguments and (
+            mistake := reader.foreign_mistake(parameter.name, hint, parameter.default)
+        ):
             reader.error(f"provider {provider.name}: {mistake}")
         elif name not in reader.arguments:
             reader.error(
