@@ -72,6 +72,8 @@ class KafkaBroker(Broker):
     Raises `ValueError`, which names the option, for a wrong value.
     """
 
+    literal_names = True
+    pattern_example = r'Topic("all-orders", pattern=r"orders\..+")'
     connection_type = KafkaConnection
     capabilities = Capabilities(
         settlement="positional",

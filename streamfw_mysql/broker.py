@@ -63,6 +63,7 @@ class MySqlBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
     Raises `ValueError`, which names the option, for a wrong value.
     """
 
+    literal_names = True
     connection_type = MySqlConnection
     url_drivers = DRIVERS
     capabilities = Capabilities(

@@ -91,6 +91,7 @@ class PostgresBroker(CallerTransactions, OutboxSlots, OutboxSources, RoutesTable
     """
 
     needs_loop = False
+    literal_names = True
     connection_type = PostgresConnection
     url_drivers = DRIVERS
     capabilities = Capabilities(

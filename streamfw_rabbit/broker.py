@@ -70,6 +70,8 @@ class RabbitBroker(Broker):
     Raises `ValueError`, which names the option, for a wrong value.
     """
 
+    literal_names = True
+    pattern_example = 'RabbitQueue("all-orders", exchange=Exchange("events", "topic"), bind="orders.*")'
     connection_type = RabbitConnection
     capabilities = Capabilities(
         settlement="sent",

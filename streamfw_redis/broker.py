@@ -54,6 +54,7 @@ class RedisBroker(Broker):
     Raises `ValueError`, which names the option, for a wrong value.
     """
 
+    literal_names = True
     connection_type = RedisConnection
     capabilities = Capabilities(
         retry=True,

@@ -47,6 +47,7 @@ class SqliteBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
     """
 
     needs_loop = False
+    literal_names = True
     connection_type = SqliteConnection
     url_drivers = DRIVERS
     capabilities = Capabilities(

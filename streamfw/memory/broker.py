@@ -84,6 +84,7 @@ class MemoryBroker(Broker, SimulatedDatabase):
     Groups and messages are kept while the store exists. Raises `ValueError` for an invalid URL or limit.
     """
 
+    literal_names = True
     process_local = True
     capabilities = Capabilities(
         settlement="immediate",

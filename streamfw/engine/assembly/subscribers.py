@@ -35,6 +35,7 @@ from .selection import Selection, short_name
 from .services import Services
 from .subscriptions import SubscriptionDraft
 from .transactions import store_of
+from .wildcards import wildcard_warnings, with_wildcard_advice
 
 __all__ = ["SubscriberBuilder"]
 
@@ -88,7 +89,7 @@ class SubscriberBuilder:
             *unhonoured(d, resolved.capabilities, broker),
             *resolved.limits.mistakes(),
             *services.transactions.store_mistakes(d),
-            *broker.mistakes(resolved.subscription),
+            *with_wildcard_advice(d, broker, broker.mistakes(resolved.subscription)),
         )
         compiled = self._handlers.compile(d, partial(_decoder_of_source, broker, resolved.subscription))
         if compiled is None:
@@ -98,6 +99,8 @@ class SubscriberBuilder:
         if len(findings.errors) > errors_before:
             return None
         findings.warn(*_warnings(d))
+        if d.handler not in services.relays:
+            findings.warn(*wildcard_warnings(d, broker))
         return self._assemble(resolved, compiled)
 
     def left_out(self, declared: Declaration) -> LeftOut | None:
