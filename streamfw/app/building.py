@@ -2,21 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from types import ModuleType
+from typing import Any, Final
 
 import msgspec
 
+from streamfw.broker import Broker
+from streamfw.component import Component
 from streamfw.engine.assembly.builder import Builder
 from streamfw.engine.assembly.built import AppDeclaration, Built
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.errors import ConfigError
+from streamfw.inbox import Inbox
+from streamfw.outbox.outbox import Outbox
+from streamfw.outbox.tracked import Tracked
 from streamfw.util.functions import location_of
 from streamfw.vocabulary.declaration import Declaration, declarations
 from streamfw.vocabulary.router import Router
 
 __all__ = ["build_app"]
+
+_KEYWORDS: Final[Mapping[type, str]] = {
+    Outbox: "outbox=..",
+    Publisher: "publishers=[..]",
+    Inbox: "middleware=[..]",
+    Tracked: "middleware=[..], publish_middleware=[..]",
+    Component: "components=[..]",
+}
+"""The arguments of `App` by the class of their values. The first match counts."""
 
 
 def build_app(
@@ -59,6 +74,9 @@ def _declarations(handlers: Sequence[Callable[..., Any] | Router], builder: Buil
         if isinstance(given, list | tuple):
             builder.wrong("subscribers", "are given one by one, App(ship, bill), or with a star: App(*handlers)")
             continue
+        if (mistake := _other_argument(given)) is not None:
+            builder.wrong("subscribers", mistake)
+            continue
         name = getattr(handler, "__qualname__", repr(handler))
         if handler in seen:
             builder.wrong(name, "is given twice")
@@ -72,3 +90,21 @@ def _declarations(handlers: Sequence[Callable[..., Any] | Router], builder: Buil
         # the function that @subscriber has marked.
         found.extend(msgspec.structs.replace(one, handler=handler) for one in marked)
     return found
+
+
+def _other_argument(given: object) -> str | None:
+    """Return the remedy if one of the positional arguments of `App` is not meant as a function at all, or None."""
+    if declarations(given):
+        return None
+    if isinstance(given, Broker) or (isinstance(given, str) and "://" in given):  # A URL may contain a password.
+        return "a broker or its URL is given by keyword: write App(.., broker=..)"
+    if isinstance(given, str):
+        return (
+            f"{given!r} is text, and a handler is the function itself. To name the app, write App(.., name={given!r})"
+        )
+    if isinstance(given, ModuleType):
+        return f"{given.__name__} is a module: give its handlers one by one, or a Router that has them"
+    for kind, keyword in _KEYWORDS.items():
+        if isinstance(given, kind):
+            return f"{type(given).__name__}(..) is given by keyword: write App(.., {keyword})"
+    return None

@@ -13,6 +13,7 @@ from streamfw.component import Component, ComponentUse
 from streamfw.contracts.store.jobs import JobStore
 from streamfw.engine.publishing.forwarding import EndDiscarded
 from streamfw.engine.publishing.path import PublishPath
+from streamfw.features.scheduling.schedule import Schedule
 from streamfw.jobs import Finished, Jobs
 from streamfw.jobs.keeper import Keeper
 from streamfw.jobs.recorder import job_name
@@ -21,6 +22,7 @@ from streamfw.vocabulary.declaration import Declaration
 
 from .compiled import Compiled
 from .outbox_use import OutboxUse
+from .selection import short_name
 from .store_use import StoreUse
 from .unit_types import class_of
 
@@ -88,8 +90,19 @@ class JobUse:
             )
 
     def warnings(self, declared: Sequence[Declaration]) -> Iterator[str]:
-        """Yield the names whose jobs this app handles only in groups without records."""
-        if self.keeper is None or (group := self._jobs.group) is None:
+        """Yield the names that seem to mean a handler, and those that are handled only in groups without records."""
+        if self.keeper is None:
+            return
+        subscribed = {self._name(d) for d in declared}
+        for d in declared:
+            if isinstance(d.source, Schedule) or self._name(d) in self._jobs.names:
+                continue
+            for name in sorted({d.handler_name, short_name(d)}.intersection(self._jobs.names) - subscribed):
+                yield (
+                    f"Jobs({name!r}) names a handler, so the messages of {d.where} get no records: give the name that "
+                    f"they are published to, Jobs({d.name!r})"
+                )
+        if (group := self._jobs.group) is None:
             return
         for name in self._jobs.names:
             if (found := {self._group(d) for d in declared if self._name(d) == name}) and group not in found:
