@@ -28,6 +28,7 @@ from streamfw.message import Tombstone
 
 from . import pydantic_bodies
 from .framing import framing_of
+from .twice import encoded_twice
 
 __all__ = ["Codec", "JsonCodec", "KeyedDecoder", "MsgpackCodec", "RawCodec", "decoded", "undecoded", "without_bom"]
 
@@ -91,6 +92,8 @@ def undecoded(error: Exception, body: Any) -> DecodeError | CodecUnavailable:
         text += '; text in JSON has quotes, "like this"; a parameter annotated as bytes takes the body as it is'
     elif re.fullmatch(r"Expected `[\w| ]+`, got `object`", text):
         text += "; the parameter takes the whole body, not one of its fields: annotate it with a class that has them"
+    else:
+        text += encoded_twice(text, body)
     return DecodeError(f"the body cannot be decoded: {text}"[:1024])
 
 

@@ -7,6 +7,8 @@ from typing import Any, Unpack
 
 from streamfw.broker import REPLY_PREFIX
 from streamfw.codec import Codec, decoded
+from streamfw.codec.pydantic_bodies import complaint
+from streamfw.codec.twice import encoded_twice
 from streamfw.engine.runtime.reachability import Reachability
 from streamfw.errors import CodecUnavailable, DecodeError
 from streamfw.message import Headers
@@ -59,7 +61,8 @@ class Requester:
         except CodecUnavailable:
             raise
         except Exception as error:
-            raise DecodeError(f"the reply to the request to {name!r} cannot be decoded: {error}"[:1024]) from error
+            why = f"{error}{encoded_twice(complaint(error), answer.body)}"
+            raise DecodeError(f"the reply to the request to {name!r} cannot be decoded: {why}"[:1024]) from error
         return value
 
     async def reply(self, address: str, value: object, headers: Headers) -> None:

@@ -1,0 +1,36 @@
+"""Recognises a payload that was turned into text before it was published, so that the codec encoded it again."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+__all__ = ["encoded_twice"]
+
+_IS_TEXT: Final = re.compile(r"got `str`$|^Input should be (an object|a valid).* - at `\$`$")
+"""How msgspec and pydantic complain that the whole body is text."""
+
+
+def encoded_twice(complaint: str, body: object) -> str:
+    """Return advice to append to a decoder's `complaint`, if the body is text that spells an object or a list."""
+    text = _text_in(body).strip() if _IS_TEXT.search(complaint) else ""
+    if text.startswith(("{'", "[{'", "['")):
+        return "; the payload seems to have gone through str(): give the value itself, because streamfw encodes it"
+    if text[:1] + text[-1:] in ("{}", "[]"):
+        return (
+            "; the payload was encoded twice, by json.dumps() or model_dump_json() and then by the codec: give the "
+            "value itself, because streamfw encodes it, or give finished JSON as bytes"
+        )
+    return ""
+
+
+def _text_in(body: object) -> str:
+    """Return the text that is the whole body in JSON or MessagePack, or an empty one."""
+    if isinstance(body, bytes | bytearray | memoryview):
+        for decode in (msgspec.json.decode, msgspec.msgpack.decode):
+            with suppress(msgspec.DecodeError, UnicodeDecodeError):
+                return decode(body, type=str)
+    return ""
