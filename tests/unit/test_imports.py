@@ -24,6 +24,7 @@ PRODUCTS = ("streamfw.features.shared", "streamfw.features.sqs", "streamfw.memor
 # Who must not import what, beyond the layers; each name stands for everything below it. Type-only imports count.
 FORBIDDEN = {
     **dict.fromkeys(ENGINE, PRODUCTS),
+    **dict.fromkeys(("streamfw.cli", "streamfw.dashboard"), ("streamfw.memory",)),  # see `Broker.process_local`
     **dict.fromkeys(PACKAGES[1:], ("streamfw.engine",)),
     "streamfw.engine.runtime": ("streamfw.engine.assembly", "streamfw.engine.publishing"),
     "streamfw.engine.publishing": ("streamfw.engine.assembly",),
