@@ -19,7 +19,7 @@ from tests.helpers import eventually_blocking
 from tests.services._homes import free_port
 
 from .blocks import ROOT
-from .walk import PATIENCE, Walk, matches
+from .walk import PATIENCE, STEP, Walk, matches
 
 INSTALL = os.environ.get("TEST_TUTORIAL_INSTALL", "")
 
@@ -30,7 +30,7 @@ class Reader(Walk):
         if not INSTALL:
             clean["PATH"] = f"{Path(sys.executable).parent}:{clean['PATH']}"
         super().__init__(folder, clean, bool(INSTALL))
-        ports = {port: str(free_port()) for port in ("8000", "8080", "8090")}
+        ports = {port: str(free_port()) for port in ("8000", "8090")}
         own = os.urandom(4).hex()  # other tests use the same Kafka
         self.words = servers | ports | {name: f"{name}_{own}" for name in ("shop", "orders", "receipts")}
         self.words["streamfw dashboard"] = f"streamfw dashboard --listen {ports['8090']}"
@@ -41,6 +41,13 @@ class Reader(Walk):
         text = re.sub("|".join(map(re.escape, self.words)), lambda found: self.words[found[0]], text)
         source = rf"streamfw\1 @ {INSTALL}" if INSTALL.startswith("git+") else rf"{INSTALL}\1"
         return re.sub(r"/path/to/streamfw(\[.*\])", source, text)
+
+    def start(self) -> None:
+        """Start both programs as step 3 does."""
+        step = self.page().partition("\n## 3. ")[2].partition("\n## ")[0]
+        for _, info, text, _ in STEP.findall(step):
+            if info == "background":
+                self._console(info, text)
 
     def requeue(self) -> None:
         """Follow the links that the page names."""
@@ -65,7 +72,7 @@ def test_the_page_says_what_happens(tmp_path: Path, database, kafka) -> None:
     servers = {"postgresql://postgres:secret@localhost/shop": database.dsn, "kafka://localhost:9092": kafka.url}
     reader = Reader(tmp_path, servers)
     reader.follow(reader.page())
-    assert reader.typed.count("streamfw run worker:app") == 4
+    assert reader.typed.count("streamfw run worker:app") == 5
     assert reader.typed[-1] == "streamfw check worker:app"
 
 

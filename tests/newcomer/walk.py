@@ -1,6 +1,7 @@
 """Follows a page as its reader would: writes its files, types its commands, and compares what they print.
 
-A block with a title is a file. A further Python block with that title is appended, and any other replaces the file.
+A block with a title is a file. A further Python block with that title is appended, unless ``<!-- replace -->`` stands
+before it. A block in any other language replaces its file.
 A comment such as ``<!-- stop -->`` calls the reader's method of that name. Conventions of a console block:
 
 - Lines that begin with ``$`` are typed, in order; the lines after one are what it prints. ``...`` stands for anything,
@@ -78,6 +79,7 @@ class Walk:
         self.environment = {**environment, "COLUMNS": "200", "PYTHONUNBUFFERED": "1"}
         self.terminals: dict[str, Terminal] = {}
         self.typed: list[str] = []
+        self._replacing = False
 
     def follow(self, page: str) -> None:
         """Take all steps of a page's text. Raises `AssertionError` where the page is wrong."""
@@ -86,7 +88,9 @@ class Walk:
                 if action:
                     getattr(self, action)()
                 elif title := re.search(r'title="([^"]+)"', info):
-                    with (self.folder / title[1]).open("a" if language == "python" else "w") as file:
+                    appends = language == "python" and not self._replacing
+                    self._replacing = False
+                    with (self.folder / title[1]).open("a" if appends else "w") as file:
                         file.write(text)
                 elif language == "console":
                     self._console(info, text)
@@ -95,6 +99,10 @@ class Walk:
             for terminal in self.terminals.values():
                 terminal.process.kill()
                 terminal.process.wait()
+
+    def replace(self) -> None:
+        """Let the next block with a title replace its file."""
+        self._replacing = True
 
     def stop(self) -> None:
         """Press Ctrl-C in every terminal."""

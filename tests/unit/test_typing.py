@@ -1,4 +1,4 @@
-"""Type checkers accept a user's program, and the program builds."""
+"""Type checkers accept a user's program and the files of the tutorial, and the program builds."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.newcomer.blocks import Page
+
 ROOT = Path(__file__).parent.parent.parent
 PROGRAM = ROOT / "tests/typing/user_code.py"
 CHECKERS = {
@@ -19,12 +21,25 @@ CHECKERS = {
 }
 
 
+def write_tutorial(folder: Path) -> list[Path]:
+    """Write every version of the tutorial's Python files. The last version of a file has its real name."""
+    for block in Page(ROOT / "docs/tutorial.md").blocks:
+        if block.language == "python" and block.title:
+            path = folder / block.title
+            if path.exists() and block.code.startswith(("from ", "import ")):
+                path.rename(folder / f"{path.stem}_before_{block.line}.py")
+            with path.open("a") as file:
+                file.write(block.code)
+    return sorted(folder.glob("*.py"))
+
+
+@pytest.mark.soak  # `make lint` runs the same checkers
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("checker", CHECKERS)
-def test_a_users_program(checker: str) -> None:
+def test_a_users_program(checker: str, tmp_path: Path) -> None:
     if checker == "pyright":
         assert shutil.which("node"), "pyright runs on node: install nodejs"
-    command = [sys.executable, *CHECKERS[checker], str(PROGRAM)]
+    command = [sys.executable, *CHECKERS[checker], PROGRAM, *write_tutorial(tmp_path)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=170)
     assert done.returncode == 0, done.stdout + done.stderr
 
@@ -37,6 +52,7 @@ async def test_the_program_runs() -> None:
         await asyncio.sleep(0)
 
 
+@pytest.mark.soak  # `make lint` runs the same checkers
 def test_the_checkers_see_what_is_wrong(tmp_path: Path) -> None:
     """They do check: a type that is not so is an error."""
     wrong = tmp_path / "wrong.py"
