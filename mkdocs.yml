@@ -90,6 +90,7 @@ nav:
       - Moving:
           - from-celery.md
           - from-faststream.md
+          - from-other-queues.md
           - replacing-a-poller.md
           - To another broker: moving.md
   - troubleshooting.md
