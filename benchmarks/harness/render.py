@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -12,7 +11,7 @@ from benchmarks import scenarios
 from .cases import ROUNDS, SECONDS
 from .document import PUBLISHED, ROOT, Run
 from .quiet import ALLOWED
-from .tables import BOUND, CPU, SAME, filled, headline, legend, setting, table, uncompared, versions, wrapped
+from .tables import BOUND, SAME, filled, headline, lead, legend, setting, table, uncompared, versions, wrapped
 
 DOCS, README = PUBLISHED.parent, ROOT / "README.md"
 CHARTS = DOCS / "charts"
@@ -20,7 +19,10 @@ IN_README = ("postgres", "mysql", "sqlite", "kafka", "rabbit", "redis")
 """The scenarios whose first headline the README shows."""
 _BY_SECTION = ("RabbitMQ", "MySQL", "MariaDB")  # runs may have had different ones, so each section names its own
 _FIGURES = re.compile(r"(?<=<!-- figures -->\n).*?(?=<!-- /figures -->)", re.DOTALL)
+_RANGE = re.compile(r"([\d,.]+) \(([\d,.]+)–([\d,.]+)\)(†?)")
+_NARROW = 0.2  # the sections leave out a range whose ends are this near to the median
 _NONE = "`make bench` measures streamfw on your machine, beside its peers and loops written by hand.\n"
+_IN_SHORT = f"Each figure is the median ratio of messages per second in at least {ROUNDS} rounds.\n"
 _OPENING = """\
 streamfw's speed beside a loop written by hand for the same work, and beside a peer. The handlers do next to nothing, so
 a real service will see smaller differences. Ratios also change with the disk and the number of cores.
@@ -28,14 +30,15 @@ a real service will see smaller differences. Ratios also change with the disk an
 _METHOD = f"""\
 ## Method
 
-- A figure is the median of at least {ROUNDS} rounds, followed by their range. Rounds run the cases forwards and
-  backwards in turn, and a ratio is taken within each round.
+- A figure is the median of at least {ROUNDS} rounds, followed by their range. The sections omit ranges within
+  {_NARROW * 100:.0f} % of the median. Rounds alternate the order of the cases, and a ratio is taken within each round.
 - {SAME} marks an *indistinguishable* difference: the ranges of the two cases overlap.
 - {BOUND} marks a *server-bound* case: the client waited for more than half of the time. On a ratio, it is the loop or
   the peer that waited.
 - *CPU µs* is the CPU time per message of the clients and the server, which share one machine.
-- A case is measured for at least {SECONDS:g} s per round, up to the last durable settlement. A drain repeats a backlog
-  of a fixed size. A case is repeated if other processes use more than {ALLOWED * 100:.0f} % of a core.
+- A case is measured for at least {SECONDS:g} s per round, up to the last durable settlement. A backlog has
+  a fixed size, and is refilled as needed.
+- A case is repeated if other processes use more than {ALLOWED * 100:.0f} % of a core.
 - `make bench` measures everything, and `make bench ARGS=kafka` one scenario. This page is rendered from
   [benchmarks.json](benchmarks.json), which also has each run's date and commit, and all samples.
 """
@@ -46,52 +49,65 @@ def files(runs: Mapping[str, Run]) -> dict[Path, str]:
     for run in runs.values():
         if objections := run.objections():
             raise ValueError(f"the run of {run.scenario!r} cannot be published: {'; '.join(objections)}")
-    settings = Counter(setting(run) for run in runs.values())
-    usual = max(settings, key=settings.__getitem__, default="")
     sections, rows, chief = [], [], []
-    of_chief: set[str] = set()
+    titles: dict[str, list[str]] = {}  # of the sections, by the machine that measured them
     found: dict[Path, str] = {}
     for name in scenarios.names():
         module = scenarios.module(name)
         if hasattr(module, "pages"):
             found |= {DOCS / path: text for path, text in module.pages(runs).items()}
         if name in runs:
-            sections.append(_section(runs[name], with_setting=setting(runs[name]) != usual))
+            sections.append(_RANGE.sub(_if_wide, _section(runs[name])))
+            titles.setdefault(setting(runs[name]), []).append(module.scenario(runs[name].loop).title)
             some = _headlines(runs[name])
             rows += some
             if some and name in IN_README:
-                chief.append(some[0] | {CPU: ""})
-                of_chief.add(setting(runs[name]))
-    machine = f"Measured on {usual}{', unless a section names another machine' if len(settings) > 1 else ''}."
-    opening = f"{_OPENING}\n{_with_legend(filled(rows), machine)}" if runs else _NONE
+                chief.append(lead(runs[name], scenarios.headlines(name)[0]))
+    opening = f"{_OPENING}\n{_with_legend(filled(rows), _machines(titles))}" if runs else _NONE
     used = sorted(
         {one for run in runs.values() for one in versions(run) if not one.startswith(_BY_SECTION)}, key=str.lower
     )
     method = f"{_METHOD}\n{wrapped('Versions: ' + ', '.join(used) + '.')}" if used else _METHOD
     found[DOCS / "benchmarks.md"] = "\n".join(["# Benchmarks\n", opening, *sections, method])
-    figures = _with_legend(filled(chief), f"Measured on {' and on '.join(sorted(of_chief))}.") if chief else _NONE
+    figures = f"{filled(chief)}\n{_IN_SHORT}" if chief else _NONE
     return found | {README: _FIGURES.sub(lambda _: f"\n{figures}\n", README.read_text())}
 
 
 def preview(run: Run) -> str:
     """Return what the page would show of a run in which no case has failed. Its other pages are rendered too."""
     getattr(scenarios.module(run.scenario), "pages", dict)({run.scenario: run})
-    return f"{_section(run, with_setting=True)}\n{filled(_headlines(run))}"
+    return f"{_section(run)}\nMeasured on {setting(run)}.\n\n{filled(_headlines(run))}"
 
 
-def _section(run: Run, *, with_setting: bool) -> str:
+def _section(run: Run) -> str:
     module = scenarios.module(run.scenario)
     scenario = module.scenario(run.loop)
     body = module.section(run) if hasattr(module, "section") else table(uncompared(run))
-    machine = f"Measured on {setting(run)}." if with_setting else ""
     servers = " and ".join(sorted(one for one in versions(run) if one.startswith(_BY_SECTION)))
     about = f"{scenario.about} Measured with {servers}." if servers else scenario.about
-    parts = [f"## {scenario.title}", wrapped(about), body, machine]
+    parts = [f"## {scenario.title}", wrapped(about), body]
     return "\n\n".join(part.rstrip() for part in parts if part) + "\n"
+
+
+def _if_wide(figure: re.Match[str]) -> str:
+    """Return a median with its range, or alone if the range is narrow. A table's cell keeps its width."""
+    middle, low, high = (float(one.replace(",", "")) for one in figure.group(1, 2, 3))
+    if max(middle - low, high - middle) > _NARROW * middle:
+        return figure[0]
+    short = figure[1] + figure[4]
+    return short.ljust(len(figure[0])) if figure.string[figure.end() :].lstrip(" ")[:1] == "|" else short
 
 
 def _headlines(run: Run) -> list[dict[str, str]]:
     return [headline(run, row) for row in scenarios.headlines(run.scenario)]
+
+
+def _machines(titles: Mapping[str, list[str]]) -> str:
+    """Return which machine has measured which sections. The machine with the most sections comes last, as the rest."""
+    *others, usual = sorted(titles, key=lambda machine: len(titles[machine]))
+    sentences = [f"Measured on {machine}: {'; '.join(titles[machine])}." for machine in others]
+    sentences.append(f"{'All other sections were measured' if others else 'Measured'} on {usual}.")
+    return " ".join(sentences)
 
 
 def _with_legend(rows: str, machine: str) -> str:

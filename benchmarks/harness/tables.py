@@ -76,7 +76,8 @@ def table(cases: Sequence[CaseResult]) -> str:
 
 def _row(case: CaseResult) -> dict[str, str]:
     extras = {name: figure(case.extra(name)) for name in case.samples[0].extra}
-    return {"case": case.name, "messages/s": rate(case), CPU: figure(case.cpu_us), **extras}
+    name = case.name.replace("drain: ", "backlog: ")  # stored runs say "drain", which in the manual is a graceful stop
+    return {"case": name, "messages/s": rate(case), CPU: figure(case.cpu_us), **extras}
 
 
 def uncompared(run: Run) -> list[CaseResult]:
@@ -102,6 +103,13 @@ def headline(run: Run, row: Headline) -> dict[str, str]:
         "peer": row.peer.rpartition(": ")[2],
         "times the peer": times(row.peer),
     }
+
+
+def lead(run: Run, row: Headline) -> dict[str, str]:
+    """Return the README's cells of a headline: only the ratio to the peer, in words if the rounds cannot tell."""
+    ours, peer = run.case(row.ours).speeds, run.case(row.peer).speeds
+    times = "about equal" if indistinguishable(ours, peer) else number(median(ratios(ours, peer)))
+    return {"work": row.work, "peer": row.peer.rpartition(": ")[2], "times the peer": times}
 
 
 def verdicts(run: Run) -> str:

@@ -146,7 +146,7 @@ def scenario(loop: str) -> Scenario:
             yield found
 
     about = (
-        "A task of `django.tasks` doubles a number, and its result is stored. *Run*: the backend's own worker empties "
+        "A task of `django.tasks` doubles a number, and its result is stored. *Run*: the backend's own command empties "
         "a backlog, one task at a time. *Enqueue*: one process enqueues one by one, with a commit each or in "
         "`atomic()`. All have persistent connections, and log no successful task. The peers commit twice per task. "
         "streamfw and the loop by hand claim many tasks at once, and store many results with one commit."

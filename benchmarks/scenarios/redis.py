@@ -23,7 +23,7 @@ from tests.services._homes import run_directory
 
 NAME, GROUP = "orders", "bench"
 ROWS = 100_000
-HEADLINES = [Headline("Redis: drain", *(f"drain: {who}" for who in (OURS, HAND, "FastStream")))]
+HEADLINES = [Headline("Redis: backlog", *(f"drain: {who}" for who in (OURS, HAND, "FastStream")))]
 _REPEAT = """
 local fields = redis.call('xrange', KEYS[1], '-', '+', 'count', 1)[1][2]
 for _ = 1, ARGV[1] do redis.call('xadd', KEYS[1], '*', unpack(fields)) end"""

@@ -31,7 +31,9 @@ __all__ = ["HEADLINES", "scenario", "section"]
 LEASE, STANDARD = 30, "streamfw_message"
 ROWS = 50_000
 GOAL = 0.8  # times the speed of the loop by hand
-HEADLINES = [Headline("SQLite: drain an own table", *(f"own table: {who}" for who in (OURS, HAND, ruststream.NAME)))]
+HEADLINES = [
+    Headline("SQLite: backlog in an own table", *(f"own table: {who}" for who in (OURS, HAND, ruststream.NAME)))
+]
 _BODIES: Final = """
 with recursive numbers(g) as (select 1 union all select g + 1 from numbers where g < ?),
 bodies(g, body) as (select g, cast(json_object(

@@ -18,8 +18,8 @@ from . import jobs
 
 PEER, LISTS = "FastStream", f"batch={BATCH}"
 HEADLINES = [
-    Headline("Kafka: drain", *(f"drain: {who}" for who in (OURS, HAND, PEER))),
-    Headline("Kafka: drain in batches", f"{LISTS}: {OURS}", peer=f"{LISTS}: {PEER}"),
+    Headline("Kafka: backlog", *(f"drain: {who}" for who in (OURS, HAND, PEER))),
+    Headline("Kafka: backlog in batches", f"{LISTS}: {OURS}", peer=f"{LISTS}: {PEER}"),
     Headline("Kafka: publish", *(f"publish: {who}" for who in (OURS, HAND, PEER))),
 ]
 

@@ -323,7 +323,8 @@ def test_a_run_goes_on_after_failures_and_publishes_the_scenarios_that_worked(pr
     assert list(load(directory / "PUBLISHED")) == ["kafka"]
     page = (directory / "benchmarks.md").read_text()
     assert "## A kafka" in page and "3 rounds" in page and not re.search("broken|absent|fail", page)
-    assert "| Work | 10,000 | ≈1.0 | Peer | 50 |" in " ".join((directory / "README").read_text().split())
+    assert "| ≈1.0 | Peer | 50 |" in " ".join(page.split())
+    assert "| Work | Peer | 50 |" in " ".join((directory / "README").read_text().split())
 
 
 def test_a_finished_run_is_published_later_without_measuring(project):
