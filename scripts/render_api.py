@@ -1,8 +1,8 @@
 """Render the entries of the API pages from the source.
 
 An entry is a line that begins with ``- **dotted.name**``, and its indented entries are members. To list a name, add
-such a line. This script writes the rest of it: the signature and the first sentence of the docstring. The site shows
-the whole docstring instead, see site_links.py.
+such a line. This script writes the rest of it: the required parameters and the first sentence of the docstring.
+The site shows the whole docstring instead, see site_links.py.
 
 `--check` writes nothing and ends with 1 where a page is not up to date.
 """
@@ -18,16 +18,10 @@ import sys
 import textwrap
 from functools import cache
 from pathlib import Path
-from typing import Protocol
-
-import msgspec
-
-from streamfw import Outcome
-from streamfw.broker import Broker
 
 DOCS = Path(__file__).resolve().parents[1] / "docs"
 ENTRY = re.compile(r"^(?P<indent> *)- \*\*(?P<name>[\w.]+)\*\*.*")
-MOST_PARAMETERS = 9
+VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
 
 @cache
@@ -53,34 +47,14 @@ def docstring_of_value(name: str, value: object) -> str | None:
 
 
 def signature(value: object) -> str:
-    """Return the parameters with their simple defaults, or nothing if users do not call it."""
-    if inspect.isclass(value):
-        if issubclass(value, Broker):
-            return "`(url, **options)`"
-        if Protocol in value.__bases__ or (issubclass(value, Exception) and not issubclass(value, Outcome)):
-            return ""
-    elif not inspect.isfunction(value):
+    """Return the required parameters of a function, with dots for its optional ones. A class has none."""
+    if not inspect.isfunction(value):
         return ""
-    try:
-        parameters = [one for one in inspect.signature(value).parameters.values() if one.name != "self"]
-    except ValueError:  # it has the constructor of a built-in class
-        return ""
-    except (NameError, TypeError):  # msgspec evaluates annotations, and some are meant for checkers only
-        assert isinstance(value, msgspec.StructMeta)
-        return f"`({', '.join(value.__struct_fields__)})`"
-    words: list[str] = []
-    for one in parameters:
-        if one.kind is one.KEYWORD_ONLY and not any(word.startswith("*") for word in words):
-            words.append("*")
-        if one.default is one.empty:
-            words.append(str(one.replace(annotation=one.empty)))
-        elif isinstance(one.default, str | int | float | None) or one.default == ():
-            words.append(f"{one.name}={one.default!r}")
-        else:
-            words.append(f"{one.name}=...")
-    if len(words) > MOST_PARAMETERS:
-        words[MOST_PARAMETERS - 1 :] = ["..."]
-    return f"`({', '.join(words)})`" if words or inspect.isfunction(value) else ""
+    parameters = [one for one in inspect.signature(value).parameters.values() if one.name != "self"]
+    words = [one.name for one in parameters if one.default is one.empty and one.kind not in VARIADIC]
+    if len(words) < len(parameters):
+        words.append("...")
+    return f"`({', '.join(words)})`"
 
 
 def first_sentence(docstring: str) -> str:

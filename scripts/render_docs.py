@@ -262,13 +262,14 @@ sends a request, or has run for 30 s. If the process dies after that, they wait 
 If a suspect can never be alone, crashes count against it from its fourth delivery beyond `attempts`. Crashes after
 those 5 minutes count from the seventh. In own tables, both count from the first.
 
-On Kafka, a message far behind the committed offset takes more crashes. Each crash also slows fast handlers, for up to 2,000
-commits or 200 per partition. On RabbitMQ, [the delivery limit](rabbitmq.md#the-delivery-limit) can end a message earlier.
+On Kafka, a message far behind the committed offset takes more crashes. Each crash also slows fast handlers, for up
+to 2,000 commits or 200 per partition. On RabbitMQ,
+[the delivery limit](rabbitmq.md#the-delivery-limit) can end a message earlier.
 
 ## Features
 
-These hold for a plain name and the default options. "With a store" means that the app needs a [store](store.md).
-That page also says which features a store takes over from the broker.
+These hold for a plain name and the default options. The page of the [store](store.md) says which features it
+takes over from the broker. Kafka's own transactions cover no database writes.
 
 {provided}
 {features}
@@ -305,9 +306,9 @@ FORMS: dict[str, tuple[Broker, object]] = {
 }
 KINDS = {"memory": "memory", "sqlite": "SQLite", "postgres": "Postgres", "mysql": "MySQL", "kafka": "Kafka"}
 KINDS |= {"amqp": "RabbitMQ", "redis": "Redis", USUAL: "the others"}
-# What a broker can be the store for. It must offer all contracts of a row.
+# The rows that depend on the contracts which a broker offers.
 CONTRACTS = {
-    "can be a store for all features": (Transactions, SqlStore, MarkStore, RelayStore, TrackedStore, ScheduleStore, RateStore),
+    "can be a store": (Transactions, SqlStore, MarkStore, RelayStore, TrackedStore, ScheduleStore, RateStore),
     "has logs for the shared reader": (Logs,),
     "can be the store of the shared reader and SQS": (JournalStore, SqsStore),
 }
@@ -333,7 +334,7 @@ DECLARED = {
     "`transactional=True`": subscriber("orders", transactional=True),
     "`@every`, `@cron`": every(hours=1),
     "`Limit` over all processes": subscriber("orders", limit=Limit(1)),
-    "the same with `ordered_by=`": subscriber("orders", limit=Limit(1), ordered_by="key"),
+    "`Limit` with an order": subscriber("orders", limit=Limit(1), ordered_by="key"),
     "`Limit` per key": subscriber("orders", limit=Limit(1, by="key")),
 }
 
@@ -375,8 +376,14 @@ def features(broker: Broker) -> dict[str, str | bool]:
         "retries wait": retries if can.retry else "in the process",
         "dead letters": "in one step" if can.dead_letter else "published, then acknowledged",
         "order over all processes": ", ".join(sorted(can.ordered_by)) or False,
-        **{name: all(map(broker.offers, contracts)) for name, contracts in CONTRACTS.items()},
+        **{name: offered(broker, contracts) for name, contracts in CONTRACTS.items()},
     }
+
+
+def offered(broker: Broker, contracts: Iterable[Any]) -> str | bool:
+    """Whether a broker offers all of these contracts, some, or none."""
+    answers = set(map(broker.offers, contracts))
+    return "in part" if len(answers) > 1 else answers.pop()
 
 
 def markdown_table(head: list[str], rows: list[list[str]]) -> str:
@@ -449,8 +456,8 @@ CLI = """\
 The command `streamfw` needs the extra `cli`. `streamfw COMMAND --help` explains each option. The exit code is 0 for
 success, 1 for an error, 2 for a wrong command line, and 130 after a second signal.
 
-`--broker URL` replaces the configured broker, and `--app MODULE:APP` uses the brokers and queues of an app. Every command takes
-both, unless its line below shows one of them. {neither} take neither. With both, a command changes
+`--broker URL` replaces the configured broker, and `--app MODULE:APP` uses the brokers and queues of an app.
+A command takes both, unless its line below shows otherwise. {neither} take neither. With both, a command changes
 only the broker at that URL. `--json` prints JSON, `--yes` skips the question, and `--plan` only prints the SQL.
 
 Only `run`, `capture`, `publish`, `postgres migrate` and `sqs serve` create an embedded database. Output escapes control
@@ -511,19 +518,18 @@ published and handled messages are compared.
 
 ## Latest runs
 
-A run that failed counts only its rounds before the failure.
-
 {runs}
 ## Method
 
-A *duplicate* is a second delivery with a known cause: the process was killed, suspended or cut off before its settlement
-was durable, or the server's answer was lost. Any other duplicate, and any lost message, fails the suite. Transactional
-suites count committed effects. A dash means that only the final state is compared.
+A *duplicate* is a second delivery with a known cause: the process was killed, suspended or cut off before its
+settlement was durable, or the server's answer was lost. Any other duplicate, and any lost message, fails the suite.
+Transactional suites count committed effects. A dash means that only the final state is compared.
 
 A kill is a SIGKILL. In an *outage*, the server is killed or stopped. A *silent* server is frozen, or its packets are
 dropped. *Poison* is a message that kills its process. All servers but Kafka sync to disk.
 
-`make soak` repeats the suites. [results.json](results.json) has each one's scenario, commit, seed and further figures.
+`make soak` repeats the suites. [results.json](results.json) has each one's scenario, date, servers, commit, seed
+and further figures.
 """
 # The rows of the table: a guarantee, where it is tested, and the suites whose results are added up.
 GUARANTEES = {
@@ -625,13 +631,24 @@ def reliability(document: dict[str, Any]) -> str:
     listed = [name for places in GUARANTEES.values() for names in places.values() for name in names]
     if missing := sorted(suites.keys() - set(listed)):
         raise SystemExit(f"render_docs.py: add {', '.join(missing)} to GUARANTEES")
-    alike: dict[tuple[str, str, str], list[str]] = {}
-    for name, run in sorted(suites.items()):
-        servers = ", ".join(run.get("servers", ["not recorded"])) or "none started"
-        alike.setdefault((run["date"], servers, _outcome(run)), []).append(f"`{name}`")
-    runs = [[", ".join(names), *cells] for cells, names in alike.items()]
-    latest = markdown_table(["suites", "date", "servers", "result"], runs)
-    return RELIABILITY.format(table="\n".join(table), runs=latest)
+    return RELIABILITY.format(table="\n".join(table), runs=_latest_runs(suites))
+
+
+def _latest_runs(suites: dict[str, Any]) -> str:
+    """Return when and on which servers the suites ran, and a line for each run that did not simply pass."""
+    dates = sorted(run["date"] for run in suites.values())
+    servers = sorted({server for run in suites.values() for server in run.get("servers", ())})
+    text = f"The suites last ran from {dates[0]} to {dates[-1]}. Their servers: {', '.join(servers) or 'none'}."
+    if unknown := sum("servers" not in run for run in suites.values()):
+        text += f"\n{unknown} of the {len(suites)} suites have no record of their servers' versions."
+    remarks = [
+        f"- `{name}`: {_outcome(run)}.\n"
+        for name, run in sorted(suites.items())
+        if run.get("failures") or not run["complete"] or _resumptions(run)
+    ]
+    if not remarks:
+        return f"{text}\nAll passed at once.\n"
+    return f"{text}\nAll passed at once, except these. Rounds after a failure are not counted.\n\n{''.join(remarks)}"
 
 
 def pages() -> Iterator[tuple[Path, str]]:

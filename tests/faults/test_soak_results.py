@@ -41,17 +41,17 @@ def test_a_failed_run_replaces_a_passed_one_and_the_later_suites_run(tmp_path, m
     code, text = page()
     [version] = said
     assert code == 0
-    assert f"| Redis {version} | passed 2 rounds |" in text
+    assert f"Their servers: Redis {version}.\nAll passed at once.\n" in text
 
     failing.add(2001)
     code, text = page("--seed", "2")
     assert code == 1
-    assert f"| Redis {version} | **failed** in round 2: `Failed: lost 3, see PATH` |" in text
+    assert "- `redis`: **failed** in round 2: `Failed: lost 3, see PATH`.\n" in text
     assert "| Redis (**failed**) | none | 5 |" in text
     assert Results(soak.RESULTS).latest("sqlite")["seed"] == 2
 
     failing.clear()
-    assert "see PATH`. Repeated, it passed 2 rounds |" in page("--seed", "2")[1]
+    assert "see PATH`. Repeated, it passed 2 rounds." in page("--seed", "2")[1]
     assert "**failed**" not in page("--seed", "2", "--restart")[1]
 
 
@@ -73,9 +73,9 @@ def test_a_round_goes_on_at_another_commit_only_if_asked_and_the_page_says_so(tm
     monkeypatch.setattr(soak, "RESULTS", tmp_path / "results.json")
     monkeypatch.setattr(soak.tempfile, "gettempdir", lambda: tmp_path)
 
-    assert "| passed 1 round |" in page("a")
-    assert "in parts on 2 commits; cases that failed and were run again: 1 |" in page("b", "--mended")
-    assert "| passed 1 round |" in page("c")
+    assert "All passed at once." in page("a")
+    assert "in parts on 2 commits; cases that failed and were run again: 1." in page("b", "--mended")
+    assert "All passed at once." in page("c")
     assert found == [False, True, False]
 
 
