@@ -12,7 +12,6 @@ import msgspec
 from streamfw.broker import Health
 from streamfw.component import Component
 from streamfw.engine.assembly.built import Built, BuiltSubscriber
-from streamfw.engine.runtime.diagnosis import diagnose
 from streamfw.engine.runtime.plan import Counters
 from streamfw.engine.runtime.pump import Pump
 from streamfw.observe.diagnosis import Diagnosis
@@ -45,7 +44,7 @@ def _health(ask: Callable[[], Health]) -> Health:
 
 def _diagnosis(pump: Pump) -> Diagnosis:
     try:
-        return diagnose(pump)
+        return pump.diagnose()
     except Exception as error:  # of its source
         return Diagnosis("blocked", f"health() raised {type(error).__name__}: {error}", False)
 

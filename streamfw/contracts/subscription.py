@@ -27,6 +27,7 @@ class Waiting(NamedTuple):
 
 
 @renamed_method("vouch", "claims_valid_for", look="check")
+@renamed_method("leaves_to_others", "defer_if_busy")
 class PumpControl(Protocol):
     """The pump of a subscriber, as its source sees it. Costs a comparison per message."""
 
@@ -41,9 +42,12 @@ class PumpControl(Protocol):
     def has_idle_worker(self) -> bool:
         """True if a worker would take a new delivery at once, within this process's share of the limits."""
 
-    def leaves_to_others(self, known: bool) -> bool:
-        """Return whether a source without a backlog should leave new messages to other processes for now. `known`: the
-        source knows that such processes exist."""
+    def defer_if_busy(self, known: bool) -> bool:
+        """Decide on the next claim of a source that has no backlog, and record the reason for the subscriber's state.
+
+        True means that the source must defer the claim, and leave new messages to other processes for now. `known`
+        tells whether the source knows that such processes exist.
+        """
 
     def give_back_unbegun(self) -> None:
         """Release the deliveries that wait for a worker, because another process is free. Not with ``prefetch=``."""
@@ -251,6 +255,7 @@ class Subscription:
 
 
 @renamed_method("vouch", "claims_valid_for", look="check")
+@renamed_method("leaves_to_others", "defer_if_busy")
 class NoPump:
     """Used when a source runs without a runtime."""
 
@@ -263,7 +268,7 @@ class NoPump:
         self.solo = Solo()
         self.on_crowded: Callable[[], None] | None = None
 
-    def leaves_to_others(self, known: bool) -> bool:
+    def defer_if_busy(self, known: bool) -> bool:
         return False
 
     def give_back_unbegun(self) -> None: ...

@@ -89,14 +89,37 @@ def place_of(source: object, group: str, default: Hashable) -> Hashable:
 
 
 def completed_pump(pump: P, complete: Callable[[], P]) -> P:
-    """Accept a `PumpControl` with only its first six methods. `complete` makes a pump that supplies the others."""
+    """Accept a `PumpControl` of an earlier release. If it has only the first six methods, `complete` makes a pump that
+    supplies the others."""
     if hasattr(pump, "solo"):
+        if not hasattr(pump, "defer_if_busy") and (earlier := getattr(pump, "leaves_to_others", None)):
+            cast(Any, pump).defer_if_busy = earlier
         return pump
     whole = complete()
     for name in ("hold", "quiesce", "release", "take_back", "ended", "claims_valid_for"):
         if hasattr(pump, name):
             setattr(whole, name, getattr(pump, name))
     return whole
+
+
+def released_pump(cls: C) -> C:
+    """Let the pumps of ``App.pumps`` offer the members of `PumpControl`, which their ``control`` has now."""
+
+    def forward(name: str) -> None:
+        def get(self: Any) -> object:
+            warn(f"Pump.{name}", "Subscription.pump")
+            return getattr(self.control, name)
+
+        setattr(cls, name, property(get))
+
+    names = (
+        "at_work cancel_ordered claims_valid_for crowded end_unhandled ended ending give_back_unbegun hand_over "
+        "has_idle_worker held hold in_handler leaves_to_others not_yet_begun pause_left postpone quiesce release "
+        "results solo take_back take_waiting vouch"
+    )
+    for name in names.split():
+        forward(name)
+    return cls
 
 
 def released_app(cls: C) -> C:

@@ -12,8 +12,8 @@ from typing import Any, Self, TypeVar, Unpack
 from streamfw.app import App
 from streamfw.engine.assembly.providers import OVERRIDES
 from streamfw.engine.publishing.path import PublishOptions
+from streamfw.engine.runtime.fetcher import Fetcher
 from streamfw.engine.runtime.plan import Plan
-from streamfw.engine.runtime.pump import Pump
 from streamfw.engine.runtime.workers import WorkerPool
 from streamfw.errors import NotRunning, Unsupported
 from streamfw.integrations.asgi import TESTED
@@ -398,4 +398,4 @@ def _is_idle(callback: Any) -> bool:
     owner = getattr(callback, "__self__", None)
     if isinstance(owner, WorkerPool):
         return callback.__name__ == "_check_timeouts" and not owner.running
-    return isinstance(owner, Pump | Keeper) and callback.__name__ in ("_tick", "_look")
+    return isinstance(owner, Fetcher | Keeper) and callback.__name__ in ("_tick", "_look")

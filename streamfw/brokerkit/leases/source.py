@@ -141,7 +141,7 @@ class TableSource(Source, Generic[Row]):
         self._broken_lanes.clear()
         if not await self._may_claim():
             return ()
-        if self._caught_up and self.pump.leaves_to_others(self._has_others):
+        if self._caught_up and self.pump.defer_if_busy(self._has_others):
             await self._leave_to_others()
             return ()
         # A notification from here on may be too late for this claim, and causes another one.

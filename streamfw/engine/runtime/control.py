@@ -1,245 +1,147 @@
-"""The part of a pump that its source and the other pumps of its app control.
-
-A source holds the pump while deliveries move to another process. `Solo` makes it stand aside for the suspects of
-another subscriber. Workers begin nothing while either lasts, and neither ends the other.
-"""
+"""A pump as its source and the other pumps of its app see it."""
 
 from __future__ import annotations
 
 import asyncio
 import math
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 
-from streamfw.broker import Delivery, Settlement, Source, Waiting
-from streamfw.brokerkit.signal import Signal
+from streamfw.broker import Delivery
 from streamfw.contracts.slot import SLOT
 from streamfw.contracts.solo import Solo
 from streamfw.deprecated.members import renamed_method
 from streamfw.errors import BrokerError
 from streamfw.outcome import DeadLetter, Drop, Outcome
 
-from .diagnosis import KnownRetries
+from .flow import Flow
 from .handover import Handover
-from .lanes import Lanes
-from .plan import Counters, Plan
-from .settler import Settler
-from .workers import WorkerPool
+from .holds import Holds
+from .life import Life
+from .plan import Plan
+from .surplus import Surplus
 
 __all__ = ["Control"]
 
-COMMIT = 5.0  # seconds that a suspect waits for the settlements of a source to become durable
+COMMIT = 5.0  # seconds that `commit_finished` waits for the source
 
 
 @renamed_method("vouch", "claims_valid_for", look="check")
-class Control(ABC):
-    """Implements `PumpControl`, which describes the methods, and `Member` of `Solo`."""
+@renamed_method("leaves_to_others", "defer_if_busy")
+class Control:
+    """Implements `PumpControl` and the `Member` of `Solo`. These two protocols describe the methods.
 
-    source: Source
-    lanes: Lanes
-    worker_pool: WorkerPool
-    settler: Settler
-    handover: Handover
+    One object implements both, because a source identifies its pump to `Solo` by passing `Subscription.pump`.
 
-    def __init__(self, plan: Plan, solo: Solo) -> None:
-        self.plan, self.solo = plan, solo
-        self.counters = Counters()
-        self.in_flight = 0
-        self.retries = KnownRetries(plan.clock)
-        self.on_crowded: Callable[[], None] | None = None
-        self._done: list[Settlement] = []
-        self._on_hold = self._aside = False
-        self._kept_waiting: dict[int, Delivery] = {}
+    Two attributes keep facts for the diagnosis. `source_crowded` is the last argument of `crowded`. `waits_for_share`
+    tells that the source has deferred its last claim, because this process has used its share of a limit.
+    """
+
+    def __init__(
+        self, plan: Plan, solo: Solo, life: Life, flow: Flow, holds: Holds, surplus: Surplus, handover: Handover
+    ) -> None:
+        self.solo = solo
         self.source_crowded: str | None = None
+        self.waits_for_share = False
+        self._plan, self._life, self._flow, self._handover = plan, life, flow, handover
+        self._pool, self._counters = flow.worker_pool, flow.counters
+        # The parts implement these methods themselves. Binding them here saves a call each time.
+        self.hold = holds.hold
+        self.quiesce = holds.quiesce
+        self.release = holds.release
+        self.take_back = holds.take_back
+        self.take_waiting = holds.take_waiting
+        self.stand_aside = holds.stand_aside
+        self.come_back = holds.come_back
+        self.keep_waiting = flow.keep_waiting
+        self.pause_left = flow.pause_left
+        self.postpone = flow.postpone
+        self.give_back_unbegun = surplus.give_back_unbegun
 
-    @abstractmethod
-    def _subtract_in_flight(self, count: int) -> None:
-        """Note that deliveries have left the pump, and fetch if there is room."""
+    # -- the callbacks that a source may set
 
-    @abstractmethod
-    def _end_not_acked(self, delivery: Delivery, outcome: Outcome) -> bool:
-        """Settle or keep a delivery that was not acknowledged."""
+    @property
+    def on_crowded(self) -> Callable[[], None] | None:
+        return self._flow.room.on_crowded
 
-    # -- for the other pumps
+    @on_crowded.setter
+    def on_crowded(self, callback: Callable[[], None] | None) -> None:
+        self._flow.room.on_crowded = callback
 
-    def stand_aside(self) -> None:
-        self._aside = True
-        self._stop_workers()
+    @property
+    def on_idle(self) -> Callable[[], object] | None:
+        return self._flow.on_idle
 
-    def keep_waiting(self) -> None:
-        self._kept_waiting = self.lanes.with_timers()
+    @on_idle.setter
+    def on_idle(self, callback: Callable[[], object] | None) -> None:
+        self._flow.on_idle = callback
 
-    def come_back(self) -> None:
-        self._kept_waiting = {}
-        if not self._aside:
-            return
-        self._aside = False
-        if not self._on_hold and self.worker_pool.shelf is not None:
-            self.worker_pool.unhold()
-        self.worker_pool.hush()
-        self._subtract_in_flight(0)
-
-    async def commit_finished(self) -> None:
-        try:
-            async with asyncio.timeout(COMMIT):
-                await self.source.commit_finished()
-        except (BrokerError, TimeoutError):
-            pass  # the source reports its own outage, which must not stop the suspects of another broker
-
-    # -- for the source
+    # -- questions
 
     @property
     def results(self) -> tuple[int, int]:
-        return self.counters.acked, self.counters.retried + self.counters.dead
+        return self._counters.acked, self._counters.retried + self._counters.dead
 
     @property
     def held(self) -> tuple[int, int]:
-        return self.lanes.held, self.plan.held
+        return self._flow.lanes.held, self._plan.held
+
+    @property
+    def has_idle_worker(self) -> bool:
+        if not self._pool.has_idle or self._pool.shelf is not None:
+            return False
+        limiter = self._plan.limiter
+        return limiter is None or not limiter.share_is_used
+
+    def in_handler(self) -> bool:
+        return SLOT.get(None) in self._pool.slots
+
+    def at_work(self) -> Sequence[Delivery]:
+        running = [one for slot in self._pool.slots if slot.message is not None for one in slot.messages]
+        return [*running, *(settlement.delivery for settlement in self._flow.done)]
+
+    def not_yet_begun(self) -> Sequence[Delivery]:
+        return [one for slot in self._pool.slots if slot.started == math.inf for one in slot.messages]
+
+    # -- reports and commands
+
+    def defer_if_busy(self, known: bool) -> bool:
+        limiter = self._plan.limiter
+        self.waits_for_share = limiter is not None and limiter.share_is_used
+        return self.waits_for_share or (known and not self.has_idle_worker)
 
     def crowded(self, why: str | None) -> None:
         self.source_crowded = why
 
-    def hold(self) -> None:
-        self._on_hold = True
-        self._stop_workers()
-
-    def _stop_workers(self) -> None:
-        self.worker_pool.hold()
-        if self.plan.limiter is not None:
-            self.plan.limiter.interrupt()
-
-    async def quiesce(self, seconds: float, finish: Callable[[Delivery], bool] | None = None) -> bool:
-        deadline = asyncio.get_running_loop().time() + seconds
-        if not await self._is_quiet(deadline):
-            return False
-        if finish is None:
-            return True
-        if not await self._is_quiet(deadline, also_back=True):
-            return False
-        self.worker_pool.hold(but=finish)
-        try:
-            return await self._is_quiet(deadline)
-        finally:
-            self.worker_pool.hold()
-
-    @property
-    def _quiet(self) -> bool:
-        return not (self.worker_pool.running or self.worker_pool.ready or self.settler.busy)
-
-    async def _is_quiet(self, deadline: float, also_back: bool = False) -> bool:
-        loop = asyncio.get_running_loop()
-        quiet = Signal()
-        waiters = (self.worker_pool.quiet, self.settler.rested)
-        for waiting in waiters:
-            waiting.add(quiet)
-        try:
-            while not self._quiet or (also_back and self._aside):
-                self.settler.hurry()
-                left = deadline - loop.time()
-                if left <= 0:
-                    return False
-                await quiet.wait_for(left)
-            return True
-        finally:
-            for waiting in waiters:
-                waiting.discard(quiet)
-
-    def release(self, drop: Callable[[Delivery], bool] | None = None) -> Sequence[Delivery]:
-        on_hold, self._on_hold = self._on_hold, False
-        if not on_hold or self.worker_pool.shelf is None:
-            return ()
-        gone: list[Delivery] = []
-        if drop is not None:
-            self.worker_pool.lose(drop)
-            self.handover.cancel(drop)
-            gone, behind = self.lanes.cancel(drop)
-            self.worker_pool.front(behind)
-        gone += self.worker_pool.unhold(drop)
-        if self._aside:
-            self.worker_pool.hold()
-        self.counters.lost += len(gone)
-        self._subtract_in_flight(len(gone))
-        return gone
-
     def cancel_ordered(self, gone: Callable[[Delivery], bool]) -> None:
-        self.handover.cancel(gone)
+        self._handover.cancel(gone)
 
     async def hand_over(self, seconds: float, gone: Callable[[Delivery], bool] = lambda _: True) -> bool:
-        return await self.handover.finish(seconds, gone)
+        return await self._handover.finish(seconds, gone)
 
-    def take_back(self, wanted: Callable[[Delivery], bool]) -> Sequence[Delivery]:
-        worker_pool = self.worker_pool
-        held = worker_pool.shelf is not None
-        worker_pool.hold()
-        waiting = worker_pool.shelf or []
-        taken = [delivery for delivery in waiting if wanted(delivery)]
-        if taken:
-            worker_pool.shelf = [delivery for delivery in waiting if not wanted(delivery)]
-        if not held:
-            worker_pool.unhold()
-        self.counters.released += len(taken)
-        self._subtract_in_flight(len(taken))
-        return taken
-
-    def take_waiting(self, wanted: Callable[[Delivery], bool], for_room: bool = False) -> Sequence[Waiting]:
-        held = self.worker_pool.shelf is not None
-        self.worker_pool.hold()
-        limiter = self.plan.limiter
-        taken = self.lanes.take_waiting(
-            wanted, limiter.send_away if for_room and limiter is not None else lambda _: 0.0
-        )
-        lanes = {one.delivery.lane for one in taken if one.holds_key}
-        self.in_flight -= len(taken)
-        behind = self.take_back(lambda delivery: delivery.lane in lanes)
-        if not held:
-            self.worker_pool.unhold()
-        return [*taken, *map(Waiting, behind)]
-
-    def pause_left(self, delivery: Delivery) -> float:
-        return self.lanes.pause_left(delivery) or self.worker_pool.postponed.pause_left(delivery)
-
-    def postpone(self, delivery: Delivery, seconds: float) -> None:
-        if seconds > 0:
-            self.worker_pool.postpone(delivery, seconds)
-            holds_key = delivery.lane is not None and self.plan.retries_hold_key
-            self.retries.add(delivery, delivery.attempt, seconds, holds_key)
-
-    def in_handler(self) -> bool:
-        return SLOT.get(None) in self.worker_pool.slots
-
-    def at_work(self) -> Sequence[Delivery]:
-        running = [one for slot in self.worker_pool.slots if slot.message is not None for one in slot.messages]
-        return [*running, *(settlement.delivery for settlement in self._done)]
-
-    def not_yet_begun(self) -> Sequence[Delivery]:
-        return [one for slot in self.worker_pool.slots if slot.started == math.inf for one in slot.messages]
+    def claims_valid_for(self, seconds: float, check: Callable[[], None]) -> None:
+        self._handover.vouched(seconds)
+        self._pool.check_claims_after(self._plan.clock() + seconds, check)
 
     def end_unhandled(self, delivery: Delivery, outcome: DeadLetter) -> None:
-        self.in_flight += 1
-        self.counters.fetched += 1
-        self._end_not_acked(delivery, self.plan.policy.outcome(delivery, outcome))
+        self._flow.room.enter(1)
+        self._flow.end_not_acked(delivery, self._plan.policy.outcome(delivery, outcome))
 
     async def ending(self, delivery: Delivery, outcome: DeadLetter) -> DeadLetter:
-        if (recorder := self.plan.recorder) is None:
+        if (recorder := self._plan.recorder) is None:
             return outcome
-        noted = recorder.note(delivery, outcome if self.plan.subscription.dead_letter else Drop(outcome.reason))
+        noted = recorder.note(delivery, outcome if self._plan.subscription.dead_letter else Drop(outcome.reason))
         await recorder.store(())
         return noted if isinstance(noted, DeadLetter) else outcome
 
     def ended(self, outcome: Outcome, count: int) -> None:
         if isinstance(outcome, DeadLetter):
-            self.counters.dead += count
+            self._counters.dead += count
         else:
-            self.counters.dropped += count
+            self._counters.dropped += count
 
-    def claims_valid_for(self, seconds: float, check: Callable[[], None]) -> None:
-        self.handover.vouched(seconds)
-        self.worker_pool.check_claims_after(self.plan.clock() + seconds, check)
-
-    def _purge(self, drop: Callable[[Delivery], bool]) -> None:
-        """Forget matching deliveries that wait in this process."""
-        on_hold = self._on_hold
-        self.hold()
-        self.release(drop)
-        if on_hold:
-            self.hold()
+    async def commit_finished(self) -> None:
+        try:
+            async with asyncio.timeout(COMMIT):
+                await self._life.source.commit_finished()
+        except (BrokerError, TimeoutError):
+            pass  # The source reports its own outage. The pump that waits in `Solo.enter` may use another broker.

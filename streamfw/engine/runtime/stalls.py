@@ -1,15 +1,17 @@
-"""The last rule of the diagnosis, which needs no known cause.
+"""Finds subscribers and senders that have stopped working for no known cause.
 
 Theory of operation
-    A subscriber is *stalled* if it may start a due message, has an idle worker, and starts nothing for
-    ``stall_timeout``. One task per app looks `LOOKS` times per timeout. It reads what the workers note anyway, so
-    messages pay nothing. Only if nothing has begun or ended since the last look, it asks for due messages: those in the
-    pump, or those that `Source.due_messages` finds without the help of `fetch`.
+    A subscriber is *stalled* if it is allowed to start a due message, has an idle worker, and yet starts nothing for
+    ``stall_timeout``. One task per app looks at all subscribers `LOOKS` times per timeout. The task reads what the
+    workers record anyway, so it adds no cost per message. Only if nothing has begun or ended since the last look does
+    it ask for due messages. These are either in the pump, or `Source.due_messages` finds them without using `fetch`.
 
-    A probe restarts a stalled process, so every doubt ends the suspicion: an error, a late answer, or due messages that
-    are others than at the last look, because then some process takes them. Only a lasting backlog needs no identity.
+    A health probe restarts a stalled process, so any doubt resets the measurement. An error or a late answer is such a
+    doubt. So are due messages that differ from those of the last look, because then some process is taking them. The
+    exception is a lasting backlog without an order, of which a working process would get its part.
 
-    Time is counted in looks. If a process was suspended for an hour, nothing has waited for an hour.
+    The measurement adds up the planned pauses between looks instead of reading a clock. So a process that was suspended
+    for an hour does not count as stalled.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Collection, Hashable, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from streamfw.broker import Source
 from streamfw.component import Component, Sender
@@ -26,68 +28,19 @@ from streamfw.util.cancellation import ended
 from streamfw.util.printable import one_line
 from streamfw.util.quantities import age
 
-if TYPE_CHECKING:
-    from .pump import Pump
+from .pump import Pump
+from .stall import Stall
 
-__all__ = ["Stall", "StallWatch"]
+__all__ = ["StallWatch"]
 
 logger = logging.getLogger("streamfw")
 LOOKS: Final = 4  # per timeout
-BACKLOG: Final = 20  # due messages without an order, of which every working process would get some
 _ANSWER: Final = 10.0  # seconds for the answer of a broker
-_REST: Final = 20  # times the duration of a look, so that slow looks do not load the server
-
-
-class Stall:
-    """The evidence about one subscriber or sender. `progress` returns a value that changes whenever it does work."""
-
-    def __init__(self, progress: Callable[[], Hashable]) -> None:
-        self._progress = progress
-        self._seen: Hashable = None
-        self._marks: frozenset[Hashable] = frozenset()
-        self._backlog = False
-        self.seconds = 0.0
-        self._reason: str | None = None
-
-    @property
-    def reason(self) -> str | None:
-        """Why it is stalled, or None. It ends with the first progress. Thread-safe."""
-        reason = self._reason
-        return reason if reason is not None and self._progress() == self._seen else None
-
-    def has_moved(self) -> bool:
-        """Return whether there was progress since the last call."""
-        progress = self._progress()
-        if progress == self._seen:
-            return False
-        self.note((), 0.0)
-        self._seen = progress
-        return True
-
-    def note(self, marks: Collection[Hashable], waited: float, any_order: bool = False) -> None:
-        """Note the due messages of a look, `waited` seconds after the last one."""
-        backlog = any_order and len(marks) >= BACKLOG
-        if same := self._marks.intersection(marks):
-            self._marks = frozenset(marks) if backlog else same
-            self.seconds += waited
-        elif backlog and self._backlog:
-            self._marks = frozenset(marks)
-            self.seconds += waited
-        else:
-            self._marks, self.seconds, self._reason = frozenset(marks), 0.0, None
-        self._backlog = backlog
-
-    def judge(self, where: str, timeout: float, reason: str) -> None:
-        """Declare the stall if its time is over, and log it once."""
-        if not self._marks or self.seconds < timeout:
-            return
-        if self._reason is None:
-            logger.warning("%s: stalled: %s", where, reason)
-        self._reason = reason
+_REST: Final = 20  # A pause lasts this many times as long as a look, so that slow looks do not load the server.
 
 
 class StallWatch:
-    """Looks at the pumps and senders of an app, from `start` to `close`. `timeout`: seconds."""
+    """Looks at the pumps and senders of an app, from `start` to `close`. `timeout` is in seconds."""
 
     def __init__(self, timeout: float, pumps: Callable[[], Sequence[Pump]], components: Sequence[Component]) -> None:
         self._timeout, self._pumps = timeout, pumps
@@ -115,7 +68,10 @@ class StallWatch:
             pause = min(self._timeout, max(self._timeout / LOOKS, _REST * (time.monotonic() - began)))
 
     async def look(self, waited: float) -> None:
-        """Look once, `waited` seconds after the last time. All ask together, so a back end may combine them."""
+        """Look once, `waited` seconds after the previous look.
+
+        The questions for due messages are asked concurrently, so that a back end can combine them.
+        """
         looks = [self._look_at_pump(pump, waited) for pump in self._pumps() if not pump.stall.has_moved()]
         looks += [self._look_at_sender(*pair, waited) for pair in self._senders if not pair[1].has_moved()]
         await asyncio.gather(*looks)
@@ -151,7 +107,10 @@ class StallWatch:
 
 
 async def _due_for(pump: Pump) -> tuple[Collection[Hashable], str | None]:
-    """Return marks of the messages that a pump should have started, and the id of the first if it has fetched them."""
+    """Return marks that identify the messages that a pump should have started.
+
+    If the pump has already fetched these messages, also return the id of the first one.
+    """
     if not _may_start(pump):
         return (), None
     pool = pump.worker_pool
@@ -161,7 +120,7 @@ async def _due_for(pump: Pump) -> tuple[Collection[Hashable], str | None]:
         return (), None
     if fetched := pool.ready or pool.shelf or (None if pool.running else pump.lanes.first_behind()):
         return [id(fetched[0])], fetched[0].message_id
-    if occupied and pump.waits_for_room:  # prefetch=, max_bytes= and held= are limits too
+    if occupied and pump.room.free.waiter is not None:  # prefetch=, max_bytes= or held= allows no further fetch.
         return (), None
     async with asyncio.timeout(_ANSWER):
         marks = await pump.source.due_messages()
@@ -169,7 +128,11 @@ async def _due_for(pump: Pump) -> tuple[Collection[Hashable], str | None]:
 
 
 def _may_wait_for_others(source: Source) -> bool:
-    """A source that knows nothing of this rule does not report that state."""
+    """Return whether a source may be waiting for the other members of its group.
+
+    A source reports such a wait as a state in its health. A source without its own `due_messages` was not written for
+    the detection of stalls, so it may be waiting without a report.
+    """
     knows_rule = getattr(source.due_messages, "__func__", None) is not Source.due_messages
     return not knows_rule or source.health().state is not None
 
@@ -177,7 +140,7 @@ def _may_wait_for_others(source: Source) -> bool:
 def _may_start(pump: Pump) -> bool:
     """Return whether a worker is idle, and the core knows no reason to wait."""
     pool, limiter = pump.worker_pool, pump.plan.limiter
-    if pump.state != "live" or pump.troubles or pump.solo.owner is not None:
+    if pump.state != "live" or pump.troubles or pump.control.solo.owner is not None:
         return False
     if limiter is not None and (limiter.in_line or limiter.share_is_used):
         return False

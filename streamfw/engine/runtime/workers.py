@@ -428,7 +428,7 @@ class WorkerPool:
         return sum(slot.busy for slot in self.slots)
 
     def hush(self) -> None:
-        """Wake the waiters if nothing runs (see `Pump.quiesce`)."""
+        """Wake the waiters if nothing runs (see `Holds.quiesce`)."""
         if self.quiet and not self.running:
             for waiting in self.quiet:
                 waiting.set()

@@ -139,7 +139,7 @@ class SharedSource(Source):
             if self._idle_hands <= 0:
                 await self._changed.wait_for(1.0)
             limit = max(1, min(limit, self._idle_hands))
-        elif self._caught_up and self.pump.leaves_to_others(known=True):
+        elif self._caught_up and self.pump.defer_if_busy(known=True):
             await self._leave_to_others()
             return ()
         leases = self._leases

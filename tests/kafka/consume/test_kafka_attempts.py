@@ -122,7 +122,9 @@ async def test_attempts_and_pauses_continue_after_a_restart_which_is_no_crash(ka
 
     for clock.ahead, count in ((0, 1), (100, 1), (201, 2), (402, 3)):
         async with app_of(kafka, fail, name=name).running() as app:
-            await eventually(lambda count=count: len(attempts) == count and pumps_of(app)[0].held[0] == (count < 3))
+            await eventually(
+                lambda count=count: len(attempts) == count and pumps_of(app)[0].control.held[0] == (count < 3)
+            )
             assert "held=" in await text_of(kafka, name)
         assert not {"held", "care"} & {word.partition("=")[0] for word in (await text_of(kafka, name)).split()}
     assert attempts == [1, 2, 3] and len(await read(kafka, f"{name}.dead")) == 1

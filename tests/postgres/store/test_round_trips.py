@@ -172,7 +172,7 @@ async def test_a_commit_that_begins_the_next_transaction_keeps_both_apart(shop):
         if n == 5:
             await shop.sql.execute("delete from streamfw.message where message_id = 'm6'")
         if n == 8:
-            asyncio.get_running_loop().call_soon(pumps_of(app)[0].hold)  # during the commit
+            asyncio.get_running_loop().call_soon(pumps_of(app)[0].control.hold)  # during the commit
 
     await shop.load(range(10))
     async with shop.app(sell).running() as app:

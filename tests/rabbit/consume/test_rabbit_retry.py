@@ -373,7 +373,7 @@ async def test_what_waits_in_an_app_for_a_worker_is_published_again_before_the_l
         return [*pump.worker_pool.ready, *(case.delivery for case in source._recovery.queue)]
 
     def has(count: int) -> bool:
-        return bool(pump.at_work() and waiting()) and source.gauges()["open"] == count
+        return bool(pump.control.at_work() and waiting()) and source.gauges()["open"] == count
 
     for left in (5, 4, 3, 2):
         app = App(slow, brokers={"default": RabbitBroker(rabbit.url)}, drain_timeout=60)

@@ -8,7 +8,6 @@ import pytest
 
 from streamfw import App, Backoff, Limit, subscriber
 from streamfw.contracts.administration import QueueStatus, RetryingMessage
-from streamfw.engine.runtime.diagnosis import diagnose
 from streamfw.observe.diagnosis import Diagnosis, gravest, of_queue
 from tests.helpers import eventually
 from tests.unit.rig import FakeSource, Order, away, pumping
@@ -98,7 +97,7 @@ async def test_a_broker_that_is_away():
     async with pumping(handler, source) as rig:
         source.fail_fetch(away())
         await eventually(lambda: not rig.pump.health().ok)
-        assert diagnose(rig.pump) == Diagnosis("away", "fetching: the server is away", False)
+        assert rig.pump.diagnose() == Diagnosis("away", "fetching: the server is away", False)
 
 
 def test_the_facts_of_a_broker_give_the_same_states():
@@ -113,7 +112,7 @@ def test_the_facts_of_a_broker_give_the_same_states():
 
 async def test_the_state_follows_the_retries_in_the_broker(tmp_path, monkeypatch):
     monkeypatch.setattr("streamfw.app.backlogs.EVERY", 0.01)
-    monkeypatch.setattr("streamfw.app.backlogs._LONGEST_REST", 0.01)
+    monkeypatch.setattr("streamfw.util.pace.LONGEST", 0.01)
 
     @subscriber("jobs", ordered_by="key", backoff=NEVER)
     async def fails(number: int):

@@ -30,11 +30,11 @@ async def test_a_retry_that_falls_due_in_a_handover_is_not_overtaken():
         pump = app.build().subscribers[0].pump
         await app.publish("jobs", "a1", key="a")
         await eventually(lambda: pump.lanes.held)
-        pump.hold()
+        pump.control.hold()
         await app.publish_many("jobs", ["b", "a2"], key_of=lambda job: job[0])
         await eventually(lambda: pump.in_flight == 3)
-        assert await pump.quiesce(60, lambda delivery: True)
-        pump.release()
+        assert await pump.control.quiesce(60, lambda delivery: True)
+        pump.control.release()
         await eventually(lambda: len(seen) == 4)
     assert seen == ["a1", "b", "a1", "a2"]
 
@@ -62,10 +62,10 @@ async def test_a_cancelled_handler_that_keeps_its_key_runs_again_without_an_atte
         pump = app.build().subscribers[0].pump
         await app.publish_many("jobs", ["a1", "a2"], key_of=lambda job: job[0])
         await eventually(lambda: seen)
-        pump.hold()
-        assert await pump.hand_over(60)
+        pump.control.hold()
+        assert await pump.control.hand_over(60)
         assert seen == ["a1"]
-        pump.release()
+        pump.control.release()
         await eventually(lambda: "a2" in seen)
     assert seen == ["a1", "a1", "a2"]
 
@@ -90,7 +90,7 @@ async def test_handlers_that_a_loss_does_not_cancel(why, tmp_path):
         if why == "blocked loop":
             pump.handover.vouched(0)
             pump.handover.ticked(next_in=-2 * BLOCKED)  # so the next tick is late
-        pump.cancel_ordered(lambda _: True)
+        pump.control.cancel_ordered(lambda _: True)
         await asyncio.sleep(0)
         gate.set()
         await eventually(lambda: "ends" in steps)
@@ -110,11 +110,11 @@ async def test_a_second_handover_lets_the_repeated_handler_end():
         pump = app.build().subscribers[0].pump
         await app.publish("jobs", "a1", key="a")
         await eventually(lambda: steps)
-        pump.hold()
-        assert await pump.hand_over(600)
-        pump.release()
+        pump.control.hold()
+        assert await pump.control.hand_over(600)
+        pump.control.release()
         await eventually(lambda: len(steps) == 2)
-        second = asyncio.create_task(pump.hand_over(600))
+        second = asyncio.create_task(pump.control.hand_over(600))
         await asyncio.sleep(0)
         gate.set()
         assert await second

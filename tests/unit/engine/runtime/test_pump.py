@@ -683,9 +683,9 @@ async def test_what_the_broker_never_takes_holds_up_neither_a_drain_nor_its_sour
     async with pumping(handle, source) as rig:
         rig.connection.publish_faults.extend([error] * 1000)
         await eventually(lambda: len(rig.pump.troubles) == 3)
-        rig.pump.hold()
-        assert await rig.pump.quiesce(5.0), "everything is settled that can be"
-        rig.pump.release()
+        rig.pump.control.hold()
+        assert await rig.pump.control.quiesce(5.0), "everything is settled that can be"
+        rig.pump.control.release()
         left = len(rig.connection.publish_faults)
         await asyncio.wait_for(rig.drain(600), 20)
         assert len(rig.connection.publish_faults) < left, "it was tried once more"

@@ -81,14 +81,14 @@ async def test_what_lingers(how: str) -> None:
             (slot,) = pump.worker_pool.slots
             slot.task.cancel()
         else:
-            pump.hold()
+            pump.control.hold()
             assert pump.worker_pool.running == 0
-            assert await pump.quiesce(1)
+            assert await pump.control.quiesce(1)
             if how == "hold and drop":
                 source.lose(delivery)
-                pump.release(lambda one: one is delivery)
+                pump.control.release(lambda one: one is delivery)
             else:
-                pump.release()
+                pump.control.release()
         await rig.all_ended(3)
     numbers = [n for batch in batches for n in batch]
     assert sorted(numbers) == [0, 1, 2]
@@ -106,7 +106,7 @@ async def test_an_arrival_and_a_cancellation_at_once_lose_no_wake() -> None:
         await eventually(lambda: any(slot.holds for slot in rig.pump.worker_pool.slots))
         (lingering,) = [slot for slot in rig.pump.worker_pool.slots if slot.holds]
         for message in prepared(1, start=1):
-            rig.pump.in_flight += 1
+            rig.pump.room.enter(1)
             rig.pump.worker_pool.arrive([source._deliver(message)])
         assert rig.pump.worker_pool._spare, "the one that lingers is woken"
         lingering.task.cancel()
@@ -389,14 +389,14 @@ async def test_what_a_batch_parks_while_the_pump_is_held_is_not_forgotten(moved:
     source = FakeSource(prepared(4, lambda n: "one"))
     async with pumping(handle, source, batch=Batch(4, wait=1), ordered=True) as rig:
         await eventually(lambda: rig.pump.worker_pool.running and len(source.out) == 4)
-        rig.pump.hold()
+        rig.pump.control.hold()
         gate.set()
-        assert await rig.pump.quiesce(5)
+        assert await rig.pump.control.quiesce(5)
         failing = False
         one = next(d for d in source.out.values() if d.position == moved)
         source.lose(one)
         one.lost = False  # what is dropped is what the source names, marked or not
-        rig.pump.release(lambda delivery: delivery is one)
+        rig.pump.control.release(lambda delivery: delivery is one)
         await rig.all_ended(4)
         assert rig.pump.counters.lost == 1
     assert done == [*(n for n in range(4) if n != moved), moved]

@@ -48,11 +48,11 @@ async def test_a_postponed_message_waits_in_its_place(batch, ordered, holds, wai
     source.paused = 2
     options = {"ordered": ordered, "batch": batch, "retries_hold_key": holds, "start": False}
     async with pumping(recorder(handled, batch), source, **options) as rig:
-        source.pump = rig.pump
+        source.pump = rig.pump.control
         rig.pump.start()
-        await eventually(lambda: len(source.ended) == 6 - len(waiting) and rig.pump.held[0] == len(waiting))
+        await eventually(lambda: len(source.ended) == 6 - len(waiting) and rig.pump.control.held[0] == len(waiting))
         assert sorted(handled) == sorted({*range(6)} - {*waiting})
-        assert 0 < rig.pump.pause_left(source.delivery) <= HOUR
+        assert 0 < rig.pump.control.pause_left(source.delivery) <= HOUR
         rig.pump.lanes.now(source.delivery)
         await rig.all_ended(6)
         assert handled[-len(waiting) :] == waiting
@@ -64,10 +64,10 @@ async def test_a_source_learns_count_and_pause_of_a_retry_until_it_is_closed(fai
 
     class Storing(FakeSource):
         def note_attempt(self, delivery):
-            noted.append((delivery, delivery.attempt, rig.pump.pause_left(delivery)))
+            noted.append((delivery, delivery.attempt, rig.pump.control.pause_left(delivery)))
 
         async def close(self):
-            at_close.extend(rig.pump.take_waiting(lambda _: True))
+            at_close.extend(rig.pump.control.take_waiting(lambda _: True))
             await super().close()
 
     async def handler(order: Order):
@@ -110,21 +110,21 @@ async def test_whole_keys_are_given_back_and_a_fetch_under_way_does_not_overtake
 async def test_a_pump_stands_aside_for_another_whatever_its_source_does():
     solo, handled, source = Solo(), [], FakeSource([])
     async with pumping(recorder(handled, None), source, start=False) as rig:
-        rig.pump.solo = solo
+        rig.pump.control.solo = solo
         rig.pump.start()
         await eventually(lambda: source.fetching)
         assert await solo.enter("another pump", HOUR)
         source.add(*prepared(2))
         await eventually(lambda: rig.pump.in_flight == 2)
-        rig.pump.hold()
-        rig.pump.release()
+        rig.pump.control.hold()
+        rig.pump.control.release()
         await turns(20)
         assert not handled and not source.fetching
-        rig.pump.hold()
+        rig.pump.control.hold()
         solo.leave()
         await turns(20)
         assert not handled, "its source still holds it"
-        rig.pump.release()
+        rig.pump.control.release()
         await rig.all_ended(2)
 
 
@@ -134,11 +134,11 @@ async def test_health_names_the_key_that_leaves_no_room():
 
     source = FakeSource(prepared(30, lambda n: "few" if n < 2 else "many"))
     async with pumping(handler, source, ordered=True, held=100) as rig:
-        await eventually(lambda: rig.pump.held == (30, 100))
+        await eventually(lambda: rig.pump.control.held == (30, 100))
         assert rig.pump.health().ok
-        rig.pump.crowded("the window is full")
+        rig.pump.control.crowded("the window is full")
         assert "(the window is full); key 'many' has 28 of them" in rig.pump.health().detail
-        rig.pump.crowded(None)
+        rig.pump.control.crowded(None)
         source.add(*prepared(70, lambda n: "many", start=30))
         await eventually(lambda: not rig.pump.health().ok)
         assert "key 'many' has 98 of them" in rig.pump.health().detail
@@ -153,10 +153,10 @@ async def test_a_retry_that_falls_due_waits_while_a_suspect_of_its_pump_is_alone
 
     source = FakeSource(prepared(1, lambda n: "k"))
     async with pumping(handler, source, ordered=True) as rig:
-        await eventually(lambda: rig.pump.held[0])
-        assert await rig.pump.solo.enter(rig.pump, HOUR)
+        await eventually(lambda: rig.pump.control.held[0])
+        assert await rig.pump.control.solo.enter(rig.pump.control, HOUR)
         rig.pump.lanes.now(*source.out.values())
         await turns(20)
         assert attempts == [1]
-        rig.pump.solo.leave()
+        rig.pump.control.solo.leave()
         await rig.all_ended(1)

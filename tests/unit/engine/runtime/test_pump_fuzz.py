@@ -17,11 +17,11 @@ import pytest
 
 from streamfw import Message
 from streamfw.broker import Delivery, Settlement
+from streamfw.engine.runtime import fetcher, flow, reopener
 from streamfw.engine.runtime import pump as pump_module
 from streamfw.engine.runtime import settler as settler_module
 from streamfw.outcome import DeadLetter, Drop, Outcome, Retry
 from streamfw.vocabulary.declaration import Batch
-from tests.unit import rig as rig_module
 from tests.unit.rig import BARE, NATIVE, FakeDelivery, FakeSource, Rig, away, prepared, pumping, quick
 
 from .test_pump import leak
@@ -38,12 +38,12 @@ class NotingSource(FakeSource):
     note: Callable[[Message], None]
 
 
-class NotingPump(pump_module.Pump):
-    def _end_not_acked(self, delivery: Delivery, outcome: Outcome) -> bool:
-        stays = super()._end_not_acked(delivery, outcome)
+class NotingFlow(flow.Flow):
+    def end_not_acked(self, delivery: Delivery, outcome: Outcome) -> bool:
+        stays = super().end_not_acked(delivery, outcome)
         if isinstance(outcome, Drop | DeadLetter):
-            assert isinstance(self.source, NotingSource)
-            self.source.note(delivery)
+            assert isinstance(self._life.source, NotingSource)
+            self._life.source.note(delivery)
         return stays
 
 
@@ -161,15 +161,15 @@ class Trial:
             if x < 0.3:
                 source.fail_fetch(away())
             elif x < 0.6:
-                pump.hold()
+                pump.control.hold()
                 if dice.random() < 0.7:
-                    await pump.quiesce(dice.choice([0.001, 0.05]))
+                    await pump.control.quiesce(dice.choice([0.001, 0.05]))
                 if self.ordered and dice.random() < 0.7:
                     moved = f"k{dice.randrange(8)}"
                     source.lose_lane(moved)
-                    pump.release(lambda d, moved=moved: d.key == moved)  # type: ignore[misc]
+                    pump.control.release(lambda d, moved=moved: d.key == moved)  # type: ignore[misc]
                 else:
-                    pump.release()
+                    pump.control.release()
             elif x < 0.7 and self.ordered:
                 source.lose_lane(f"k{dice.randrange(8)}")
             elif x < 0.8:
@@ -192,7 +192,7 @@ class Trial:
                 await asyncio.sleep(dice.random() * 0.1)
                 trouble.cancel()
                 await asyncio.wait([trouble])
-                rig.pump.release()  # it may have been cancelled while it held the pump
+                rig.pump.control.release()  # it may have been cancelled while it held the pump
                 source.fetch_faults.clear()
                 await rig.all_ended(COUNT, 40.0)
             else:
@@ -227,11 +227,11 @@ async def test_fuzz(monkeypatch: pytest.MonkeyPatch) -> None:
     def soon(attempt: int) -> float:
         return 0.001
 
-    monkeypatch.setattr(rig_module, "Pump", NotingPump)
+    monkeypatch.setattr(pump_module, "Flow", NotingFlow)
     monkeypatch.setattr(settler_module, "backoff", soon)
-    monkeypatch.setattr(pump_module, "backoff", soon)
-    monkeypatch.setattr(pump_module, "PAUSE", (0.001, 0.002))
-    monkeypatch.setattr(pump_module, "TICK", 0.02)
+    monkeypatch.setattr(reopener, "backoff", soon)
+    monkeypatch.setattr(flow, "PAUSE", (0.001, 0.002))
+    monkeypatch.setattr(fetcher, "TICK", 0.02)
     seeds = range(int(FIRST), int(LAST))
     for begin in range(seeds.start, seeds.stop, AT_ONCE):
         some = [Trial(seed) for seed in seeds if begin <= seed < begin + AT_ONCE]

@@ -13,6 +13,7 @@ import pytest
 
 from streamfw import Attempt, Message
 from streamfw.broker import Settlement
+from streamfw.engine.runtime import fetcher, reopener
 from streamfw.engine.runtime import pump as pump_module
 from streamfw.errors import BrokerClosed, BrokerRefused
 from streamfw.outcome import Ack, DeadLetter, Outcome, Policy, Retry
@@ -42,15 +43,15 @@ async def test_a_held_pump_begins_nothing_and_quiesces(workers: int) -> None:
     async with pumping(handle, source, workers=workers, ordered=True) as rig:
         pump = rig.pump
         await eventually(lambda: len(begun) == workers)
-        pump.hold()
-        assert not await pump.quiesce(0.01), "what runs goes on"
+        pump.control.hold()
+        assert not await pump.control.quiesce(0.01), "what runs goes on"
         gate.set()
-        assert await pump.quiesce(5)
+        assert await pump.control.quiesce(5)
         assert len(begun) == workers
         source.add(*prepared(10, start=100))
         await turns(10)
         assert len(begun) == workers, "and what comes is not begun either"
-        pump.release()
+        pump.control.release()
         await rig.all_ended(110)
     assert sorted(begun) == list(range(110))
 
@@ -69,11 +70,11 @@ async def test_a_source_takes_back_what_has_not_begun(workers: int) -> None:
         pump = rig.pump
         await eventually(lambda: len(begun) == workers)
         await eventually(lambda: not source.queue)
-        some = pump.take_back(lambda delivery: delivery.message_id.endswith("9"))
+        some = pump.control.take_back(lambda delivery: delivery.message_id.endswith("9"))
         assert [one.message_id for one in some] == [f"m{n}9" for n in ("", *range(1, 10))]
         assert pump.in_flight == 90
-        rest = pump.take_back(lambda delivery: not delivery.message_id.startswith("m2"))
-        assert not pump.take_back(lambda delivery: delivery in rest)
+        rest = pump.control.take_back(lambda delivery: not delivery.message_id.startswith("m2"))
+        assert not pump.control.take_back(lambda delivery: delivery in rest)
         gate.set()
         await eventually(lambda: pump.in_flight == 0)
         source.out.clear()  # it is the source's again
@@ -106,14 +107,14 @@ async def test_what_is_to_finish_is_handled_while_the_pump_is_held(workers: int)
     async with pumping(handle, source, workers=workers, ordered=True) as rig:
         pump = rig.pump
         await eventually(lambda: bool(begun))
-        pump.hold()
-        assert await pump.quiesce(5)
+        pump.control.hold()
+        assert await pump.control.quiesce(5)
         before = set(begun)
-        assert await pump.quiesce(5, lambda delivery: delivery.key == "k19")
+        assert await pump.control.quiesce(5, lambda delivery: delivery.key == "k19")
         assert set(begun) == before | {19, 39, 59}
         await turns(10)
         assert set(begun) == before | {19, 39, 59}, "and it is held again"
-        pump.release()
+        pump.control.release()
         await rig.all_ended(60)
     assert [number for number in begun if number % 20 == 19] == [19, 39, 59]
     assert sorted(begun) == list(range(60))
@@ -128,12 +129,12 @@ async def test_two_may_wait_for_quiet() -> None:
     source = FakeSource(prepared(1))
     async with pumping(handle, source) as rig:
         await eventually(lambda: rig.pump.worker_pool.running)
-        rig.pump.hold()
-        both = asyncio.gather(rig.pump.quiesce(5), rig.pump.quiesce(5))
+        rig.pump.control.hold()
+        both = asyncio.gather(rig.pump.control.quiesce(5), rig.pump.control.quiesce(5))
         await turns(2)
         gate.set()
         assert list(await both) == [True, True]
-        rig.pump.release()
+        rig.pump.control.release()
 
 
 @one_or_many
@@ -144,19 +145,19 @@ async def test_release_drops_what_moved_and_keeps_the_rest_in_order(workers: int
         await asyncio.sleep(0)
         seen.setdefault(message.key, []).append(order.id)
         if sum(map(len, seen.values())) == 20:  # in the middle of the first fetch
-            rig.pump.hold()
+            rig.pump.control.hold()
 
     source = FakeSource(prepared(200, lambda n: f"k{n % 4}"))
     async with pumping(handle, source, workers=workers, ordered=True) as rig:
         await eventually(lambda: sum(map(len, seen.values())) >= 20)
-        assert await rig.pump.quiesce(5)
+        assert await rig.pump.control.quiesce(5)
         before = len(seen["k1"])
         moved = [d for d in source.out.values() if d.key == "k1" and d.position not in seen["k1"]]
         for delivery in moved:
             delivery.lost = True
             del source.out[delivery.tag]
         source.queue = type(source.queue)(m for m in source.queue if m.key != "k1")
-        rig.pump.release(lambda delivery: delivery.key == "k1")
+        rig.pump.control.release(lambda delivery: delivery.key == "k1")
         await rig.all_ended(150 + before)
         assert rig.pump.counters.lost == len(moved) > 0  # what was not fetched yet was never ours
     for key, numbers in seen.items():
@@ -188,12 +189,12 @@ async def test_what_a_worker_is_about_to_begin_is_held_and_dropped_too() -> None
         held = [d for slot in worker_pool.slots for d in slot.holds]
         assert len(held) == 1, "a worker yields with a message"
         number = int(held[0].message_id[1:])
-        rig.pump.hold()
+        rig.pump.control.hold()
         assert rig.pump.worker_pool.running == 0
         last = len(begun)
-        assert await rig.pump.quiesce(1)
+        assert await rig.pump.control.quiesce(1)
         source.lose(held[0])
-        rig.pump.release(lambda delivery: delivery is held[0])
+        rig.pump.control.release(lambda delivery: delivery is held[0])
         assert rig.pump.counters.lost == 1
         await eventually(lambda: len(source.ended) == 20)
         assert last == number
@@ -213,11 +214,11 @@ async def test_hold_during_retry_waits(capabilities: Any) -> None:
     source = FakeSource(prepared(80, lambda n: f"k{n % 4}"), capabilities)
     async with pumping(handle, source, workers=3, ordered=True, policy=Policy()) as rig:
         await eventually(lambda: rig.pump.counters.retried)
-        rig.pump.hold()
-        assert await rig.pump.quiesce(60)
+        rig.pump.control.hold()
+        assert await rig.pump.control.quiesce(60)
         await eventually(lambda: not rig.pump.lanes.waiting, message="the pauses end while it is held")
         assert rig.pump.lanes.held == 0
-        rig.pump.release()
+        rig.pump.control.release()
         await rig.all_ended(80)
     assert all(numbers == sorted(numbers) for numbers in order_seen.values())
 
@@ -237,8 +238,8 @@ async def test_a_dropped_retry_lets_go_of_those_behind_it() -> None:
         first = next(d for d in source.out.values() if d.position == 0)
         failing = False
         source.lose(first)
-        rig.pump.hold()
-        rig.pump.release(lambda delivery: delivery is first)
+        rig.pump.control.hold()
+        rig.pump.control.release(lambda delivery: delivery is first)
         await rig.all_ended(10)
     assert done == [*range(1, 10), 0]
 
@@ -294,7 +295,7 @@ async def test_a_source_that_opens_but_delivers_nothing_is_opened_more_and_more_
         tries.append(attempt)
         return 0.001
 
-    monkeypatch.setattr(pump_module, "backoff", noted)
+    monkeypatch.setattr(reopener, "backoff", noted)
     source = FakeSource(prepared(10))
     async with pumping(nothing, source) as rig:
         await rig.all_ended(10)
@@ -306,7 +307,7 @@ async def test_a_source_that_opens_but_delivers_nothing_is_opened_more_and_more_
         source.fail_fetch(away("the connection is cut"))
         await eventually(lambda: rig.pump.counters.reopened == 5)
         assert tries == [0, 1, 2, 3, 0]
-        monkeypatch.setattr(pump_module, "CALM", 0.0)
+        monkeypatch.setattr(reopener, "CALM", 0.0)
         source.fail_fetch(away("the connection is cut"))
         await eventually(lambda: rig.pump.counters.reopened == 6)
         assert tries[-1] == 0
@@ -471,7 +472,7 @@ async def test_a_fixed_prefetch_is_never_exceeded() -> None:
 
 
 async def test_slow_handlers_give_back_what_others_could_do(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pump_module, "TICK", 0.06)
+    monkeypatch.setattr(fetcher, "TICK", 0.06)
     gate = asyncio.Event()
 
     async def handle(order: Order) -> None:
@@ -490,7 +491,7 @@ async def test_slow_handlers_give_back_what_others_could_do(monkeypatch: pytest.
 
 async def test_a_hot_key_does_not_make_the_prefetch_grow(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is parked behind one key was not taken by anybody."""
-    monkeypatch.setattr(pump_module, "TICK", 0.06)
+    monkeypatch.setattr(fetcher, "TICK", 0.06)
     gate = asyncio.Event()
     begun = 0
 
@@ -502,14 +503,14 @@ async def test_a_hot_key_does_not_make_the_prefetch_grow(monkeypatch: pytest.Mon
     source = FakeSource(prepared(2000, lambda n: "hot"))
     async with pumping(handle, source, workers=8, ordered=True) as rig:
         looks = 0
-        adapt = rig.pump._adapt
+        adapt = rig.pump._fetcher._adapt
 
         def look() -> None:
             nonlocal looks
             looks += 1
             adapt()
 
-        rig.pump._adapt = look  # type: ignore[method-assign]
+        rig.pump._fetcher._adapt = look  # type: ignore[method-assign]
         await eventually(lambda: looks >= 5)
         assert begun == 1
         assert rig.pump.prefetch.size <= 100

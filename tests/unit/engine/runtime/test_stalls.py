@@ -11,8 +11,8 @@ import pytest
 from streamfw import App, Backoff, Batch, Limit
 from streamfw.broker import Health, Source
 from streamfw.brokerkit.leases.claims import Claimed
-from streamfw.engine.runtime.diagnosis import diagnose
-from streamfw.engine.runtime.stalls import BACKLOG, LOOKS, StallWatch
+from streamfw.engine.runtime.stall import BACKLOG
+from streamfw.engine.runtime.stalls import LOOKS, StallWatch
 from streamfw.errors import BrokerUnavailable
 from streamfw.outbox import Tracked
 from tests.helpers import eventually
@@ -54,7 +54,7 @@ async def state_after(pump, looks=LOOKS + 2):
     watch = StallWatch(TIMEOUT, lambda: [pump], ())
     for _ in range(looks):
         await watch.look(TIMEOUT / LOOKS)
-    return diagnose(pump).state
+    return pump.diagnose().state
 
 
 async def test_a_stall_takes_its_time_is_logged_once_and_ends_with_the_first_start(caplog):
@@ -116,10 +116,10 @@ async def test_only_a_worker_that_may_start_a_message_counts(handler, options, s
 async def test_a_pump_that_keeps_its_messages_stalls_unless_its_source_stands_by():
     async with (app := app_of(quick)).running():
         pump = pump_of(app, list)
-        pump.hold()
+        pump.control.hold()
         await app.publish("jobs", 1, message_id="m1")
         await eventually(lambda: pump.in_flight)
-        assert await state_after(pump) == "stalled" and diagnose(pump).reason.endswith("message m1")
+        assert await state_after(pump) == "stalled" and pump.diagnose().reason.endswith("message m1")
         pump.source.health = lambda: Health(True, "the group moves its partitions", "standby")
         assert await state_after(pump, 1) == "working"
         pump.source.health = lambda: Health(True)
@@ -148,7 +148,7 @@ async def test_messages_behind_a_key_that_no_worker_has_are_a_stall():
 async def test_a_source_reports_its_state(health, state):
     async with (app := app_of(quick)).running():
         (pump := pump_of(app)).source.health = lambda: health
-        found = diagnose(pump)
+        found = pump.diagnose()
         assert (found.state, found.reason, found.ok) == (state, health.detail, health.ok)
 
 
@@ -163,8 +163,8 @@ async def test_an_attempt_after_a_timeout_is_not_merely_busy():
     async with (app := app_of(slow, timeout=0.01, backoff=Backoff(first=0.001))).running():
         pump = pump_of(app)
         await app.publish("jobs", 1, message_id="m1")
-        await eventually(lambda: "attempt 3 has run for" in diagnose(pump).reason)
-        found = diagnose(pump)
+        await eventually(lambda: "attempt 3 has run for" in pump.diagnose().reason)
+        found = pump.diagnose()
     assert found.state == "retrying" and found.reason.startswith("TimeoutError") and found.reason.endswith("message m1")
 
 

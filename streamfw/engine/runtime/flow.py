@@ -1,0 +1,252 @@
+"""Carries each delivery from its outcome to its settlement, or to its next attempt in this process.
+
+A worker passes an acknowledgement straight to the settler. Every other outcome comes here.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from streamfw.broker import Delivery, Settlement
+from streamfw.brokerkit.signal import Signal
+from streamfw.errors import SettleError
+from streamfw.observe.logs import SubscriberLog
+from streamfw.outcome import SETTLED, DeadLetter, Drop, NotBegun, NotYet, Outcome, Release, Retry
+
+from .batch_workers import BatchWorkerPool
+from .known_retries import KnownRetries
+from .lanes import Lanes
+from .life import Life
+from .plan import Counters, Plan
+from .room import Room
+from .settler import Settler
+from .shared_workers import SharedWorkerPool
+from .troubles import OPENING, Troubles
+from .workers import PoolEvents, WorkerPool
+
+__all__ = ["Flow"]
+
+PAUSE = (0.05, 0.5)  # range of seconds before a message without an outcome runs again
+REST = (0.5, 1.5)  # range of seconds before the next transaction, after one could not be opened
+KEPT: Final = 0.2  # seconds until a delivery that `keep_waiting` holds back is looked at again
+
+
+def _pool_type(plan: Plan) -> type[WorkerPool]:
+    if plan.batch is None:
+        return WorkerPool
+    return SharedWorkerPool if plan.sharing else BatchWorkerPool
+
+
+class Flow:
+    """Creates the lanes, the workers and the settler of a pump, and acts on what they report.
+
+    `done` holds the settlements that the settler has not taken yet. `on_idle` is the source's `PumpControl.on_idle`.
+    """
+
+    def __init__(self, plan: Plan, life: Life, log: SubscriberLog) -> None:
+        self._plan, self._life, self._log = plan, life, log
+        self.counters = Counters()
+        self.troubles = Troubles(log)
+        self.retries = KnownRetries(plan.clock)
+        self.done: list[Settlement] = []
+        self.on_idle: Callable[[], object] | None = None
+        self._to_settle = Signal()
+        self._kept_waiting: dict[int, Delivery] = {}
+        self._retries_here = not plan.capabilities.retry
+        self._warned_pause = False
+        self.lanes = Lanes(self._again, plan.clock)
+        events = PoolEvents(
+            not_acked=self.end_not_acked,
+            forget=self.forget,
+            idle_worker=self._worker_idle,
+            failed=life.fail,
+            warn=lambda text: log(logging.WARNING, "%s", text),
+            goes_down=life.goes_down,
+        )
+        self.worker_pool = _pool_type(plan)(plan, self.lanes, events, self._to_settle, self.done)
+        self.settler = Settler(
+            self.done,
+            self._to_settle,
+            settled=self._settled,
+            errors=self._settle_errors,
+            may_wait=self._may_wait,
+            dead_letter=plan.dead_letter,
+            trouble=self.troubles.note,
+            clock=plan.clock,
+            reachability=plan.reachability,
+            recorder=plan.recorder,
+        )
+        self.room: Room = Room(plan, self.lanes, self.worker_pool, self.settler, self.counters, self.troubles, log)
+
+    # -- reports of the settler
+
+    def _may_wait(self, count: int) -> bool:
+        """Return whether `count` settlements may wait for more, because they are few and no worker lacks work."""
+        pool = self.worker_pool
+        return count * 4 < self.room.prefetch.size and bool(pool.ready or not pool.has_idle)
+
+    def _settled(self, count: int, not_acked: int) -> None:
+        self.counters.settled += count
+        self.counters.acked += count - not_acked
+        if count > not_acked and OPENING in self.troubles:
+            self.troubles.note(OPENING, None)
+        if "releasing lanes" in self.room.blocks and not self.settler.releasing:
+            self.room.unblock("releasing lanes")
+        self.room.leave(count)
+
+    def _settle_errors(self, errors: Sequence[SettleError], acknowledgements: int) -> None:
+        self.counters.lost += len(errors)
+        self.counters.settled -= len(errors)
+        self.counters.acked -= acknowledgements
+        text, first = "%d settlements came too late, the first: %s", errors[0]
+        self._log(logging.WARNING, text, len(errors), first, message=first.delivery, error=first)
+
+    # -- reports of the workers
+
+    def _worker_idle(self) -> None:
+        """Tell the settler, the fetcher and the source that a worker is idle."""
+        self.settler.hurry()
+        self.room.wake_fetcher()
+        if self.on_idle is not None:
+            self.on_idle()
+            self.on_idle = None
+
+    def forget(self, delivery: Delivery) -> None:
+        """Forget a delivery that no longer belongs to this process, without settling it."""
+        self.counters.lost += 1
+        self.room.leave(1)
+
+    def end_not_acked(self, delivery: Delivery, outcome: Outcome) -> bool:
+        """Settle a delivery whose outcome is not `ACK`, or keep it in this process for another attempt.
+
+        Return True if the delivery stays here and keeps its lane, so that later messages of its key must wait.
+        """
+        counters, caps = self.counters, self._plan.capabilities
+        if self._plan.recorder is not None:
+            outcome = self._plan.recorder.note(delivery, outcome)
+        if isinstance(outcome, Release):
+            return self._unsettled(delivery, outcome)
+        if OPENING in self.troubles:
+            self.troubles.note(OPENING, None)
+        if outcome is SETTLED:  # The handler's transaction has settled the delivery.
+            counters.settled += 1
+            counters.acked += 1
+            self.room.leave(1)
+            return False
+        if isinstance(outcome, Retry):
+            counters.retried += 1
+            delivery.last_error = outcome.error
+            holds_key = self._keeps_lane(delivery) and self._plan.retries_hold_key
+            self.retries.add(delivery, delivery.attempt + outcome.counted, outcome.after or 0.0, holds_key)
+            short = (outcome.after or 0.0) < caps.retry_after
+            here = self._retries_here or short or self._keeps_lane(delivery)
+            # A source that stores waiting deliveries will deliver a lost one anew. If the old delivery waited here, it
+            # would only block the new one.
+            comes_again = delivery.lost and self.room.on_crowded is not None
+            if not comes_again and (here or not self._life.source.can_retry(delivery)):
+                keeps_lane = self._plan.retries_hold_key
+                delivery.attempt += outcome.counted
+                self.lanes.wait(delivery, self._not_too_long(outcome.after or 0.0), keeps_lane)
+                self._life.source.note_attempt(delivery)
+                return keeps_lane
+        elif isinstance(outcome, DeadLetter):
+            counters.dead += 1
+            counters.expired += outcome.expired
+            if not caps.dead_letter:
+                self.settler.bury(delivery, outcome)
+                return False
+        elif isinstance(outcome, Drop):
+            counters.dropped += 1
+            counters.expired += outcome.expired
+        self.settle(delivery, outcome)
+        return False
+
+    def settle(self, delivery: Delivery, outcome: Outcome) -> None:
+        """Give the settler an outcome that is not an acknowledgement."""
+        self.done.append(Settlement(delivery, outcome))
+        self.settler.not_acked += 1
+        self._to_settle.set()
+
+    def _not_too_long(self, pause: float) -> float:
+        """Shorten a pause to the time for which the broker lets a delivery stay unsettled."""
+        longest = self._plan.capabilities.longest_pause
+        if longest is None or pause <= longest:
+            return pause
+        if not self._warned_pause:
+            self._warned_pause = True
+            text = "a retry after %g s comes after %g s: it waits in the process, for as long as the broker lets it"
+            self._log(logging.WARNING, text, pause, longest)
+        return longest
+
+    def _keeps_lane(self, delivery: Delivery) -> bool:
+        return delivery.lane is not None and not self._plan.capabilities.overtaking
+
+    def _unsettled(self, delivery: Delivery, outcome: Release) -> bool:
+        """Keep a delivery whose attempt does not count. Return True if the delivery stays here with its lane.
+
+        Either the delivery waits for a limit, or streamfw has cancelled its handler, or its transaction broke or could
+        not be opened. The delivery runs again after a pause. During a drain, `Source.close` releases it instead.
+        """
+        pause = PAUSE
+        if isinstance(outcome, NotYet):
+            if delivery.lost:
+                self.forget(delivery)
+                return False
+            caps, limiter = self._plan.capabilities, self._plan.limiter
+            if caps.settlement == "grouped" and caps.retry and limiter is not None and limiter.waits_long(delivery):
+                # A long wait in this process would keep open the claim that the delivery shares with others.
+                self.settle(delivery, Retry(limiter.send_away(delivery), counted=False))
+                return False
+            if not self._life.stopping:
+                self.lanes.wait(delivery, outcome.after, retry=False)
+            return True
+        if isinstance(outcome, NotBegun):
+            pause = REST
+            self.troubles.note(OPENING, outcome.error)
+            if not outcome.error.transient:
+                self._life.fail(outcome.error)
+        if delivery.lost:
+            self.forget(delivery)
+            return False
+        self.counters.released += 1
+        if not self._life.stopping:
+            self.lanes.wait(delivery, random.uniform(*pause))
+        return True
+
+    # -- deliveries that wait in this process
+
+    def pause_left(self, delivery: Delivery) -> float:
+        """See `PumpControl.pause_left`."""
+        return self.lanes.pause_left(delivery) or self.worker_pool.postponed.pause_left(delivery)
+
+    def postpone(self, delivery: Delivery, seconds: float) -> None:
+        """See `PumpControl.postpone`."""
+        if seconds > 0:
+            self.worker_pool.postpone(delivery, seconds)
+            holds_key = delivery.lane is not None and self._plan.retries_hold_key
+            self.retries.add(delivery, delivery.attempt, seconds, holds_key)
+
+    def keep_waiting(self) -> None:
+        """Let the deliveries that wait now go on waiting until `stop_keeping`, even when their pauses end."""
+        self._kept_waiting = self.lanes.with_timers()
+
+    def stop_keeping(self) -> None:
+        """Undo `keep_waiting`."""
+        self._kept_waiting = {}
+
+    def _again(self, delivery: Delivery) -> None:
+        """Give the workers a delivery whose pause has ended."""
+        if self._life.stopping:
+            return
+        self.retries.forget([delivery])
+        has_lane = self.lanes.has_lane(delivery)
+        if id(delivery) in self._kept_waiting:
+            self.lanes.wait(delivery, KEPT, has_lane, retry=False)
+        elif has_lane:
+            self.worker_pool.give_back([delivery])
+        else:
+            self.worker_pool.front([delivery])
+        self.room.wake_fetcher()

@@ -1,0 +1,91 @@
+"""Remembers the retries that wait, so that the diagnosis can name them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Sequence
+
+import msgspec
+
+from streamfw.broker import Delivery
+from streamfw.brokerkit import header_column
+from streamfw.brokerkit.leases.rows import LeasedDelivery
+from streamfw.contracts.administration import RetryingMessage
+from streamfw.observe.diagnosis import WaitingRetry
+from streamfw.util.printable import one_line
+
+__all__ = ["MOST_RETRIES", "KnownRetries"]
+
+MOST_RETRIES = 1000
+
+
+class KnownRetries:
+    """The latest retries of one subscriber, whether they wait in this process or in the broker.
+
+    A retry is forgotten when it is due, or when its message is fetched again.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self.by_id: dict[str, WaitingRetry] = {}  # Each `due` is a time of `clock`.
+        self._listed: set[str] = set()  # the message ids in the broker's latest list of retries
+        # The number of each message's next attempt, and its last error. An entry stays while that attempt runs.
+        self._errors: dict[str, tuple[int, str]] = {}
+
+    def add(self, delivery: Delivery, attempt: int, seconds: float, holds_key: bool) -> None:
+        """Note that attempt number `attempt` of a delivery is due in `seconds`."""
+        self.by_id.pop(delivery.message_id, None)
+        self.by_id[delivery.message_id] = WaitingRetry(
+            message_id=delivery.message_id,
+            key=delivery.key,
+            attempt=attempt,
+            error=delivery.last_error,
+            due=self._clock() + seconds,
+            holds_key=holds_key and delivery.key is not None,
+        )
+        if len(self.by_id) > MOST_RETRIES:
+            del self.by_id[next(iter(self.by_id))]
+        self._errors.pop(delivery.message_id, None)
+        self._errors[delivery.message_id] = attempt, delivery.last_error
+        if len(self._errors) > MOST_RETRIES:
+            del self._errors[next(iter(self._errors))]
+
+    def last_error(self, delivery: Delivery) -> str:
+        """Return the error of the attempt before this one, if the broker or this process knows it."""
+        if delivery.last_error:
+            return delivery.last_error
+        if isinstance(delivery, LeasedDelivery) and (stored := header_column.last_error(delivery.stored_headers)):
+            return one_line(stored)
+        attempt, error = self._errors.get(delivery.message_id, (0, ""))
+        return error if attempt == delivery.attempt > 1 else ""
+
+    def take_over(self, stored: Sequence[RetryingMessage], complete: bool, here: Iterable[Delivery]) -> None:
+        """Add the retries that the broker lists in `stored`, such as those of an earlier process.
+
+        Forget the retries that are missing from the list, because an operator may have removed them, or another process
+        may have taken them early. If the list is not `complete`, forget only those that were in the previous list. The
+        deliveries in `here` wait in this process, so their retries are kept.
+        """
+        expected = set(self.by_id) if complete else self._listed
+        self._listed = {one.message_id for one in stored}
+        for message_id in expected - self._listed - {one.message_id for one in here}:
+            self.by_id.pop(message_id, None)
+        for one in stored:
+            known = self.by_id.get(one.message_id)
+            if known is None or known.attempt < one.attempt:
+                due = self._clock() + one.due - time.time()
+                self.by_id[one.message_id] = msgspec.structs.replace(WaitingRetry.of(one), due=due)
+
+    def forget(self, fetched: Sequence[Delivery]) -> None:
+        """Forget the retries that are due, and those of deliveries that have come back, perhaps early."""
+        for delivery in fetched:
+            self.by_id.pop(delivery.message_id, None)
+        now = self._clock()
+        while self.by_id and self.by_id[oldest := next(iter(self.by_id))].due <= now:
+            del self.by_id[oldest]
+
+    def waiting(self) -> list[WaitingRetry]:
+        """Return the retries that are not due yet, each with its `due` as a Unix time."""
+        now, today = self._clock(), time.time()
+        waiting = [one for one in list(self.by_id.values()) if one.due > now]
+        return [msgspec.structs.replace(one, due=today + one.due - now) for one in waiting]

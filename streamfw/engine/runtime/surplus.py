@@ -1,0 +1,67 @@
+"""Gives fetched messages back to the broker if another process could begin them sooner."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Sequence
+
+from streamfw.broker import Delivery
+from streamfw.outcome import RELEASE
+
+from .flow import Flow
+from .life import Life
+from .plan import Plan
+
+__all__ = ["Surplus"]
+
+
+class Surplus:
+    """Releases deliveries whose handlers have not begun. `given_back` counts them.
+
+    With an order, a later message must not overtake a released message of its key. So no fetch begins until the release
+    is settled. A fetch that is already under way may bring such messages, and these are released as well. For that,
+    `released_lanes` holds the lanes that were released since the current fetch began.
+    """
+
+    def __init__(self, plan: Plan, life: Life, flow: Flow) -> None:
+        self._plan, self._life, self._flow = plan, life, flow
+        self._pool, self._room = flow.worker_pool, flow.room
+        self.given_back = 0
+        self.released_lanes: set[Hashable] = set()
+
+    def give_back_excess(self) -> None:
+        """Release the messages that will not begin soon, because the handlers are slower than expected."""
+        self._give_last_back(self._room.prefetch.surplus(len(self._pool.ready)))
+
+    def give_back_unbegun(self) -> None:
+        """See `PumpControl.give_back_unbegun`."""
+        if self._plan.prefetch is None and not self._pool.has_idle:
+            self._give_last_back(len(self._pool.ready))
+
+    def forget_lanes(self) -> None:
+        """Forget the released lanes, because a new fetch begins."""
+        self.released_lanes.clear()
+
+    def without_overtakers(self, batch: Sequence[Delivery]) -> list[Delivery]:
+        """Release the fetched messages that belong to a released lane, and return the others."""
+        self._give_back([one for one in batch if one.lane in self.released_lanes])
+        return [one for one in batch if one.lane not in self.released_lanes]
+
+    def _give_last_back(self, count: int) -> None:
+        if not self._room.gives_back or self._life.stopping or not count:
+            return
+        if self._plan.subscription.ordered_by:
+            self._give_back(self._pool.take_last_lanes(count))
+        else:
+            self._give_back([self._pool.ready.pop() for _ in range(count)])
+
+    def _give_back(self, surplus: Sequence[Delivery]) -> None:
+        self.given_back += len(surplus)
+        self._flow.counters.released += sum(not delivery.lost for delivery in surplus)
+        for delivery in surplus:
+            if delivery.lost:
+                self._flow.forget(delivery)
+                continue
+            self._flow.settle(delivery, RELEASE)
+            if delivery.lane is not None:
+                self.released_lanes.add(delivery.lane)
+                self._room.block("releasing lanes")

@@ -1,0 +1,35 @@
+"""The current problems of a pump."""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from streamfw.errors import BrokerError
+from streamfw.observe.logs import SubscriberLog
+
+__all__ = ["OPENING", "Troubles"]
+
+OPENING: Final = "starting handlers"
+"""The activity that fails if a handler's transaction cannot be opened, or if its codec is unavailable."""
+
+
+class Troubles(dict[str, BaseException]):
+    """The latest error of each activity that fails and is being retried, such as "fetching"."""
+
+    def __init__(self, log: SubscriberLog) -> None:
+        super().__init__()
+        self._log = log
+
+    def note(self, activity: str, error: BaseException | None) -> None:
+        """Note and log that an activity has failed. An `error` of None means that the activity works again.
+
+        While an activity keeps failing, further errors of the broker are not logged.
+        """
+        if error is None:
+            self.pop(activity, None)
+            self._log(logging.INFO, "%s: works again", activity)
+            return
+        if activity not in self or not isinstance(error, BrokerError):
+            self._log(logging.WARNING, "%s: %s; trying again", activity, error, error=error)
+        self[activity] = error
