@@ -31,7 +31,6 @@ from streamfw.engine.publishing.path import PublishPath
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.engine.publishing.replies import ReplyInbox
 from streamfw.engine.publishing.unawaited import log_unawaited_publishes
-from streamfw.engine.runtime.offload import dispatch as blocking
 from streamfw.errors import ConfigError, NotRunning, PublishError
 from streamfw.features.scheduling.scheduler import fire_now
 from streamfw.jobs.firings import keeper_of_firings, record_firing
@@ -42,6 +41,7 @@ from streamfw.observe.metrics import Metric, collect
 from streamfw.observe.snapshot import AppSnapshot
 from streamfw.observe.tracing import Observation, Tracer
 from streamfw.outbox.outbox import Outbox
+from streamfw.util import handler_process
 from streamfw.util.functions import location_of, name_of
 from streamfw.util.locks import SetupLock
 from streamfw.vocabulary.declaration import SubscriberOptions, subscriber
@@ -540,7 +540,7 @@ class App:
         A drain waits for handlers in threads, however long they take. With `ends_process`, as in `run`, it ends the
         process 5 s after its deadline instead, with exit code 1.
         """
-        if blocking.PARENT is None:  # a handler that runs in a child process may start an app to publish
+        if handler_process.PARENT is None:  # a handler that runs in a child process may start an app to publish
             refuse_in_a_child()
         if (sandbox := current_sandbox()) is not None:
             await sandbox.before_run(self)

@@ -22,10 +22,10 @@ from types import FrameType
 from typing import Any, Protocol
 
 from streamfw.config.settings import Settings
-from streamfw.engine.runtime.offload import dispatch
 from streamfw.engine.runtime.offload.dispatch import end_the_process
 from streamfw.errors import BrokerError, ConfigError, StreamError
 from streamfw.observe.http.reports import ServedApp
+from streamfw.util import handler_process
 
 from .deadline import Deadline
 from .signals import Signals
@@ -66,7 +66,7 @@ class Tie(Protocol):
 def refuse_in_a_child() -> None:
     """Raise `RuntimeError` in a child process for handlers. Such a process imports the program's main module again,
     and that import must not run the app."""
-    if dispatch.IN_CHILD:
+    if handler_process.IN_CHILD:
         raise RuntimeError(
             "a process for handlers has imported this module, and that has run the app: what runs it belongs under "
             "`if __name__ == '__main__':`"

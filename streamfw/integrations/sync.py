@@ -23,10 +23,10 @@ from streamfw.config.brokers import is_django
 from streamfw.contracts.slot import SLOT
 from streamfw.contracts.store.transactions import CallerTransactions
 from streamfw.engine.publishing.sync_publisher import of_this_thread, read_here
-from streamfw.engine.runtime.offload import dispatch as blocking
 from streamfw.errors import BrokerClosed, BrokerError, NotRunning, PublishError
 from streamfw.jobs import Jobs
 from streamfw.orm.current import OfHandler
+from streamfw.util import handler_process
 from streamfw.util.locks import SetupLock
 from streamfw.util.waiting import run_here, run_in, start_thread, with_loop
 from streamfw.vocabulary.router import Router
@@ -186,7 +186,7 @@ class SyncApp:
         return self._without_start(self.app.create_groups)
 
     def _without_start(self, method: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        if blocking.PARENT is None and asyncio._get_running_loop() is None and self.app._current is None:
+        if handler_process.PARENT is None and asyncio._get_running_loop() is None and self.app._current is None:
             with self._lock.here():  # or another thread would start the app under this call
                 if self.app._current is None:
                     return run_here(with_loop(method(*args, **kwargs)))
@@ -222,11 +222,11 @@ class SyncApp:
         if (using := of_this_thread(cast("PublishOptions", kwargs)).get("using")) is not None:
             needs_loop = self._needs_loop(method, using)  # but no running app
             return run_here(method(*args, **kwargs), needs_loop)
-        if blocking.PARENT is not None and self._is_of_parent():
+        if handler_process.PARENT is not None and self._is_of_parent():
             owners = [id(owner) for owner in _owners(self.app)]
             if (owner := id(getattr(method, "__self__", None))) not in owners:
                 raise TypeError(f"a child process can call methods of the app and its components, not {method!r}")
-            return cast(T, blocking.PARENT(_call_in_parent, owners.index(owner), method.__name__, args, kwargs))
+            return cast(T, handler_process.PARENT(_call_in_parent, owners.index(owner), method.__name__, args, kwargs))
         try:
             return run_in(self._loop(), method(*args, **kwargs))
         except (CancelledError, asyncio.CancelledError):
@@ -265,7 +265,7 @@ class SyncApp:
         """Return whether the app is this child's copy of the one that runs its handlers."""
         given = vars(self.app)["_handlers"]  # not built here, because the command line may have given it brokers
         routed = [d.handler for one in given if isinstance(one, Router) for d in one.declarations()]
-        return any(handler in blocking.HANDLERS for handler in (*given, *routed))
+        return any(handler in handler_process.HANDLERS for handler in (*given, *routed))
 
     def _loop(self) -> asyncio.AbstractEventLoop:
         """Return the loop in which the app runs. Start the app if there is none."""
@@ -276,7 +276,7 @@ class SyncApp:
                 self._forget_parent(self.app._process)
             elif (loop := self._loop_of_run()) is not None:
                 return loop
-            elif blocking.IN_CHILD:
+            elif handler_process.IN_CHILD:
                 self._rebuild(subscribes=False)
             return self._start()
 

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, Unpack, ove
 
 from streamfw.app import App
 from streamfw.engine.publishing.sync_publisher import read_here
-from streamfw.engine.runtime.offload import dispatch
 from streamfw.jobs import Job, Jobs
 from streamfw.orm.current import OfHandler
 from streamfw.unit_of_work import current_unit
+from streamfw.util import handler_process
 from streamfw.vocabulary.publish_options import PublishOptions
 
 from .own_locks import locking_connection, sqlite_transactions
@@ -43,7 +43,7 @@ class SyncJobs:
         app = self._app.app
         if isinstance(using, OfHandler) and using.for_app(app.build().brokers, app.connection) is None:
             return self._app.call(partial(method, using=using), id)  # `call` would drop it, as a publish joins anyway
-        if using is None and dispatch.PARENT is None and current_unit() is None and sqlite_transactions():
+        if using is None and handler_process.PARENT is None and current_unit() is None and sqlite_transactions():
             using = locking_connection(app.build().brokers[self._jobs.store])
         return self._app.call(method, id, using=using)
 

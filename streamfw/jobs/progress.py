@@ -6,7 +6,7 @@ from contextvars import ContextVar
 from typing import Final
 
 from streamfw.codec import JsonCodec
-from streamfw.engine.runtime.offload import dispatch
+from streamfw.util import handler_process
 
 __all__ = ["PROGRESS", "Progress"]
 
@@ -33,8 +33,8 @@ class Progress:
         reported = JsonCodec().encode([value])[1:-1]
         if len(reported) > MOST_BYTES:
             raise ValueError(f"progress of {len(reported)} bytes: at most {MOST_BYTES} are stored; report a summary")
-        if reported != self.reported and dispatch.PARENT is not None:
-            dispatch.PARENT(_report_in_parent, self.id, reported)
+        if reported != self.reported and handler_process.PARENT is not None:
+            handler_process.PARENT(_report_in_parent, self.id, reported)
         self.reported = reported
 
 

@@ -13,26 +13,13 @@ from typing import Final, Literal, Protocol, TypeAlias
 import msgspec
 
 from .diagnosis import STATES
-from .snapshot import AppSnapshot, SubscriberSnapshot
+from .snapshot import AppSnapshot, Distribution, SubscriberSnapshot
 
 __all__ = ["BOUNDS", "KNOWN", "Distribution", "HasMetrics", "Histogram", "Kind", "Metric", "collect"]
 
 Kind: TypeAlias = Literal["counter", "gauge", "histogram"]
 BOUNDS: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0)
 """Upper bounds of the histogram's buckets, in seconds."""
-
-
-class Distribution(msgspec.Struct, frozen=True):
-    """A histogram. `buckets` are pairs of an upper bound (the last is infinity) and the number of values up to it.
-    `sum` is the sum of the values."""
-
-    buckets: tuple[tuple[float, int], ...]
-    sum: float
-
-    @property
-    def count(self) -> int:
-        """The number of values."""
-        return self.buckets[-1][1]
 
 
 class Metric(msgspec.Struct, frozen=True, kw_only=True):

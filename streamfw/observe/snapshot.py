@@ -7,7 +7,6 @@ takes no lock, and works from any thread.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -16,10 +15,20 @@ from streamfw.broker import Capabilities, Health, Subscription
 from .diagnosis import Diagnosis, WaitingRetry
 from .guarantees import guarantees
 
-if TYPE_CHECKING:
-    from .metrics import Distribution
+__all__ = ["AppSnapshot", "BrokerSnapshot", "ComponentSnapshot", "Distribution", "RunningHandler", "SubscriberSnapshot"]
 
-__all__ = ["AppSnapshot", "BrokerSnapshot", "ComponentSnapshot", "RunningHandler", "SubscriberSnapshot"]
+
+class Distribution(msgspec.Struct, frozen=True):
+    """A histogram. `buckets` are pairs of an upper bound (the last is infinity) and the number of values up to it.
+    `sum` is the sum of the values."""
+
+    buckets: tuple[tuple[float, int], ...]
+    sum: float
+
+    @property
+    def count(self) -> int:
+        """The number of values."""
+        return self.buckets[-1][1]
 
 
 class RunningHandler(msgspec.Struct, frozen=True):

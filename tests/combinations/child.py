@@ -6,7 +6,7 @@ import time
 from contextlib import closing
 from types import SimpleNamespace
 
-from streamfw.engine.runtime.offload import dispatch
+from streamfw.util import handler_process
 
 from .conduct import fail_if_ill, holds
 from .ledger import BAD, Failure, Hopeless, Item, Ledger
@@ -18,7 +18,7 @@ async def _identity(app):
 
 
 def in_child(item: Item):
-    values, path, replica = dispatch.PARENT(_identity)
+    values, path, replica = handler_process.PARENT(_identity)
     case = SimpleNamespace(**values)
     with closing(Ledger(path)) as ledger:
         facts = {"replica": replica, "call": secrets.token_hex(4), "count": os.getpid()}

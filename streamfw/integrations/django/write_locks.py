@@ -10,7 +10,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from streamfw.brokerkit.private.django import WRITE_LOCKS, under_django_tests
 from streamfw.config.brokers import is_django
 from streamfw.contracts.slot import SLOT
-from streamfw.engine.runtime.offload import dispatch
+from streamfw.util import handler_process
 
 from .configured import configured_brokers
 from .urls import USED, alias_of
@@ -24,8 +24,8 @@ def lock_at_begin(connection: BaseDatabaseWrapper, **_: object) -> None:
         return
     if connection.transaction_mode is not None or under_django_tests():
         return
-    if dispatch.IN_CHILD and not USED:  # a child builds no app
+    if handler_process.IN_CHILD and not USED:  # a child builds no app
         USED.update(alias_of(one.url) for one in configured_brokers() if is_django(one.url))
     is_on_loan = connection.allow_thread_sharing  # for a transactional handler
-    if connection.alias in USED and (dispatch.IN_CHILD or is_on_loan or SLOT.get(None) is not None):
+    if connection.alias in USED and (handler_process.IN_CHILD or is_on_loan or SLOT.get(None) is not None):
         connection.transaction_mode = "IMMEDIATE"

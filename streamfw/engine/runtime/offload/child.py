@@ -32,10 +32,10 @@ from streamfw.codec import decoded, undecoded
 from streamfw.errors import NotRunning
 from streamfw.observe.logs import configure_logging, logs_json
 from streamfw.outcome import Outcome
+from streamfw.util import handler_process
 from streamfw.util.django_setup import set_up_django
 from streamfw.util.forks import reset_in_forks
 
-from . import dispatch as blocking
 from .around import around_call
 from .target import Target
 
@@ -81,7 +81,7 @@ def framed(data: bytes) -> bytes:
 
 def main(fd: int) -> None:
     """Run jobs from the socket `fd` until the parent closes it."""
-    blocking.IN_CHILD = True
+    handler_process.IN_CHILD = True
     os.set_inheritable(fd, False)
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, _nothing)  # not SIG_IGN, because programs that a handler starts would inherit it
@@ -95,7 +95,7 @@ def main(fd: int) -> None:
     connection.sendall(framed(pickle.dumps(failure)))
     if failure is not None:
         return
-    blocking.PARENT = parent = _Parent(connection, read)
+    handler_process.PARENT = parent = _Parent(connection, read)
     while job := _frame(read):
         parent.waits = True
         answer = _done(functions, job)
@@ -106,7 +106,7 @@ def main(fd: int) -> None:
 
 
 class _Parent:
-    """See `dispatch.PARENT`. The threads of a handler take turns."""
+    """See `handler_process.PARENT`. The threads of a handler take turns."""
 
     def __init__(self, connection: socket.socket, read: Callable[[int], bytes]) -> None:
         self._connection, self._read, self._pid = connection, read, os.getpid()
@@ -191,7 +191,7 @@ def _function(target: Target) -> Callable[..., Any]:
     function: Any = import_module(target.module)
     for part in target.name.split("."):
         function = getattr(function, part)
-    blocking.HANDLERS.append(function)
+    handler_process.HANDLERS.append(function)
     body, position, codec = target.body, target.position, target.codec
     if body is None or codec is None:
         return typing.cast(Callable[..., Any], function)

@@ -27,14 +27,6 @@ logger = logging.getLogger("streamfw")
 
 Runner: TypeAlias = Callable[..., Awaitable[Any]]
 
-IN_CHILD = False
-"""True in a child process. It imports the app's modules but must not run the app."""
-HANDLERS: list[object] = []
-"""In a child process: the functions that it runs."""
-PARENT: Callable[..., Any] | None = None
-"""In a child process that is set up: ``PARENT(function, *arguments)`` returns ``await function(app, *arguments)`` of
-the parent, which runs it in the task of the worker that waits for the child. Everything is pickled."""
-
 
 class Offload:
     """Everything that one app runs outside of its event loop. Created at build, and used while the app runs.

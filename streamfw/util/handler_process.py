@@ -1,0 +1,22 @@
+"""What code may need to know if it runs in a child process for handlers.
+
+The child sets these variables while it starts. So read them through this module, and do not import their values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+__all__ = ["HANDLERS", "IN_CHILD", "PARENT"]
+
+IN_CHILD = False
+"""True in a child process. A child imports the app's modules, but must not run the app."""
+HANDLERS: list[object] = []
+"""The handlers that this child process runs."""
+PARENT: Callable[..., Any] | None = None
+"""Calls the parent process. It is None outside of a child, and while a child still imports its handlers.
+
+``PARENT(function, *arguments)`` returns the result of ``await function(app, *arguments)`` in the parent. That call runs
+in the task of the worker that waits for the child. The function, the arguments and the result are pickled.
+"""
