@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import time
 from collections.abc import Mapping, Sequence
 from typing import Final
@@ -15,16 +14,15 @@ from streamfw.contracts.administration import Administration, QueueStatus, Retry
 from streamfw.contracts.store_backed import StoreBackedSource
 from streamfw.engine.assembly.built import BuiltSubscriber
 from streamfw.util.cancellation import ended
+from streamfw.util.pace import Pace
 
 __all__ = ["Backlogs"]
 
 logger = logging.getLogger("streamfw")
 EVERY: Final = 5.0  # least seconds between two measurements
-_SHARE: Final = 0.01  # of the time that measuring may take, because it counts every queue of a server
+_REST: Final = 100  # times the duration of a measurement, because it counts every queue of a server
 _LONGEST: Final = 60.0  # seconds for one measurement
-_LONGEST_REST: Final = 600.0  # seconds; an outage makes a measurement slow too, and alerts need recent values
 _RETRIES: Final = 20  # that are read for each subscriber
-_READ: Final = 90.0  # seconds after which nobody seems to read the metrics any more
 
 
 class Backlogs:
@@ -34,8 +32,9 @@ class Backlogs:
         self._subscribers, self._connections = subscribers, connections
         self._loop = asyncio.get_running_loop()
         self._starting = LoopCall(self._start)
-        self._read_at, self._closed = -math.inf, False
-        self._shown_at = -math.inf
+        self._closed = False
+        self._metrics = Pace(_REST)
+        self._states = Pace()  # Readers of the states need only the retries, not the counts.
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._values: dict[str, dict[tuple[str, str], Mapping[str, float]]] = {}
 
@@ -47,13 +46,13 @@ class Backlogs:
 
     def wanted(self) -> None:
         """Note that the metrics are read. Thread-safe."""
-        self._read_at = time.monotonic()
+        self._metrics.want()
         self._starting.request()
 
     def states_shown(self) -> None:
         """Note that the states are read. Retries that a state names must still exist. Thread-safe."""
         if any(one.pump and one.pump.retries.by_id for one in self._subscribers):
-            self._shown_at = time.monotonic()
+            self._states.want()
             self._starting.request()
 
     async def close(self) -> None:
@@ -70,7 +69,7 @@ class Backlogs:
         return [one for one in self._subscribers if one.broker == broker and one.pump and one.pump.state == "live"]
 
     async def _measuring(self, broker: str) -> None:
-        while time.monotonic() - max(self._read_at, self._shown_at) < _READ:
+        while self._metrics.is_wanted or self._states.is_wanted:
             began = time.monotonic()
             try:
                 async with asyncio.timeout(_LONGEST):
@@ -80,12 +79,12 @@ class Backlogs:
                 self._values[broker] = {}
                 if not isinstance(error, TimeoutError):  # a count that takes too long has loaded the server
                     began = time.monotonic()
-            await asyncio.sleep(max(EVERY, min((time.monotonic() - began) / _SHARE, _LONGEST_REST)))
+            await asyncio.sleep(max(EVERY, self._metrics.rest_after(time.monotonic() - began)))
 
     async def _measure(self, broker: str) -> None:
         connection, live = self._connections[broker], self._live(broker)
         subscriptions = [one.subscription for one in live if not _measures_itself(one)]
-        if time.monotonic() - self._read_at >= _READ:
+        if not self._metrics.is_wanted:
             self._values[broker] = {}
             live = [one for one in live if one.pump.retries.by_id]
         elif subscriptions:

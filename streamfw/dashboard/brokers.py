@@ -18,7 +18,7 @@ from streamfw.observe.depths import Depth, Place, read_depths, require_data
 
 from .history import History
 from .service import QueueKey, Service, Subscriber
-from .watching import Pace, Watcher, reason_of
+from .watching import Watcher, reason_of
 
 __all__ = ["PATIENCE", "RETRIES", "BrokerWatcher", "Point", "Queue"]
 
@@ -97,7 +97,7 @@ class BrokerWatcher(Watcher):
         self.read_at: float | None = None
         self.asked_at: float | None = None
         self.rest = interval
-        self._pace, self._due, self._details_due = Pace(), 0.0, 0.0
+        self._due = self._details_due = 0.0
         self._visit, self._lending = asyncio.Lock(), AsyncExitStack()
         self._lent: Connection | None = None
 

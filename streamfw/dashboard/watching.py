@@ -2,7 +2,7 @@
 
 Theory of operation
     Pages never read queues themselves. They show the last reading of a `Watcher`, and tell it that they want more. It
-    runs until no page has asked for `IDLE` seconds. So the load does not depend on the number of viewers. One that
+    runs until no page has asked for `pace.IDLE` seconds. So the load does not depend on the number of viewers. One that
     `records` goes on, but looks only every `UNSEEN` seconds.
 
     Counting a large table is expensive, so `Pace` lets a watcher rest `REST` times as long as a reading takes.
@@ -13,38 +13,23 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import logging
-import math
 import time
 from abc import ABC, abstractmethod
-from collections import deque
 from contextlib import suppress
 from typing import Final
 
 from streamfw.errors import StreamError
+from streamfw.util.pace import Pace
 
-__all__ = ["IDLE", "REST", "SPAN", "Pace", "Watcher", "reason_of"]
+__all__ = ["REST", "SPAN", "Watcher", "reason_of"]
 
 logger = logging.getLogger("streamfw")
 
-IDLE: Final = 90.0  # browsers let a hidden tab ask only once per minute
 UNSEEN: Final = 30.0
 SPAN: Final = 600.0  # seconds that small charts show
 REST: Final = 200  # Postgres may count with three processes, which then use 1.5 % of a core
 _AT_FIRST: Final = 60.0  # the longest rest until there are three readings to compare
 _WARM_UP: Final = 0.1  # seconds of a first reading that may be imports and prepared statements
-
-
-class Pace:
-    """Computes the pause after each reading. No I/O."""
-
-    def __init__(self) -> None:
-        self._took: deque[float] = deque(maxlen=3)
-
-    def rest_after(self, seconds: float) -> float:
-        """Return the seconds to rest. The shortest of three readings counts, because one that has waited for a lock or
-        for the network must not stop the charts."""
-        self._took.append(seconds if self._took else max(0.0, seconds - _WARM_UP))
-        return min(min(self._took) * REST, SPAN if len(self._took) == 3 else _AT_FIRST)
 
 
 class Watcher(ABC):
@@ -54,7 +39,8 @@ class Watcher(ABC):
     def __init__(self, interval: float) -> None:
         self.interval = interval
         self.records, self.began = False, 0.0
-        self._wanted = -math.inf
+        # The shortest of three readings counts, because one that has waited for a lock must not stop the charts.
+        self._pace = Pace(REST, compared=3, longest_at_first=_AT_FIRST, warm_up=_WARM_UP)
         self._task: asyncio.Task[None] | None = None
         self._hurry, self._has_read, self._wake = asyncio.Event(), asyncio.Event(), asyncio.Event()
 
@@ -65,7 +51,7 @@ class Watcher(ABC):
     @property
     def viewed(self) -> bool:
         """Whether a page has asked lately."""
-        return time.monotonic() - self._wanted < IDLE
+        return self._pace.is_wanted
 
     @property
     def watched(self) -> bool:
@@ -84,7 +70,7 @@ class Watcher(ABC):
         if not self.viewed:
             self._has_read.clear()
             self._wake.set()
-        self._wanted = time.monotonic()
+        self._pace.want()
         self.start()
 
     def hurry(self) -> None:

@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Mapping
 from typing import Final
 
 from streamfw.brokerkit.loop_call import LoopCall
 from streamfw.errors import BrokerError
 from streamfw.util.cancellation import ended
+from streamfw.util.pace import Pace
 
 from .upkeep import Upkeep
 
 __all__ = ["DepthGauge"]
 
 _EVERY: Final = 5.0  # seconds between two measurements
-_READ: Final = 90.0  # seconds after which nobody seems to read the metrics any more
 MOST: Final = 100_000  # counting stops here, because it reads the index
 
 
@@ -28,13 +27,13 @@ class DepthGauge:
         self._upkeep = upkeep
         self._loop, self._wanted = asyncio.get_running_loop(), asyncio.Event()
         self._waking = LoopCall(self._wanted.set)
-        self._read_at = -_READ
+        self._pace = Pace()
         self._values: Mapping[str, float] = {}
         self._tasks: list[asyncio.Task[None]] = []
 
     def read(self) -> Mapping[str, float]:
         """Return the last values. Thread-safe."""
-        self._read_at = time.monotonic()
+        self._pace.want()
         if self._tasks and not self._wanted.is_set():
             self._waking.request()
         return self._values
@@ -53,7 +52,7 @@ class DepthGauge:
             await self._wanted.wait()
             now = self._loop.time()
             await asyncio.sleep(self._upkeep.next(now, _EVERY) - now)
-            if time.monotonic() - self._read_at >= _READ:
+            if not self._pace.is_wanted:
                 self._wanted.clear()
                 continue
             try:

@@ -7,8 +7,8 @@ import asyncpg
 import pytest
 from msgspec.structs import replace
 
-from streamfw.dashboard import watching
-from streamfw.dashboard.watching import REST, Pace
+from streamfw.util import pace
+from streamfw.util.pace import Pace
 from streamfw_postgres import PostgresBroker
 from streamfw_postgres.admin.queues import ESTIMATE_SQL
 from streamfw_postgres.schema.identifiers import placed
@@ -54,7 +54,7 @@ async def test_it_disconnects_without_viewers_and_starts_again(broker, monkeypat
             await visitor.sees("/waiting?name=q1&group=shop", "empty body")
         assert len(broker.made) == 2
         with monkeypatch.context() as patch:
-            patch.setattr(watching, "IDLE", 0)
+            patch.setattr(pace, "IDLE", 0)
             await eventually(lambda: all(one._task.done() for one in visitor.dashboard._site.watchers))
         assert all(one.closed for one in broker.made)
         await visitor.get("/")
@@ -69,15 +69,6 @@ async def test_during_a_rest_it_only_checks_the_connection(broker, monkeypatch):
         sent = connection.sent
         await eventually(lambda: connection.sent >= sent + 5)
         assert {len(queue.points) for queue in watcher.queues.values()} == {2}  # few rows: no rest after the first
-
-
-def test_readings_take_half_a_percent_of_the_time(monkeypatch):
-    monkeypatch.setattr(watching, "REST", REST)
-    pace = Pace()
-    assert [pace.rest_after(0.5) for _ in range(5)] == [60, 60, 80, 100, 100]
-    assert pace.rest_after(30) == 100  # one reading has waited for a lock
-    assert [pace.rest_after(30) for _ in range(2)] == [100, 600]
-    assert pace.rest_after(0.001) == 0.2
 
 
 async def test_estimates_agree_with_the_count_and_read_few_rows(broker, database):
