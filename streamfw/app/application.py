@@ -44,6 +44,7 @@ from streamfw.outbox.outbox import Outbox
 from streamfw.util import handler_process
 from streamfw.util.functions import location_of, name_of
 from streamfw.util.locks import SetupLock
+from streamfw.util.refusal import Refusal
 from streamfw.vocabulary.declaration import SubscriberOptions, subscriber
 from streamfw.vocabulary.lifespan import Lifespan, lifespan_mistakes, open_lifespan, state_type
 from streamfw.vocabulary.middleware import Middleware, PublishMiddleware
@@ -61,6 +62,7 @@ from .sandbox import Seam, current_sandbox
 from .second_copy import imported_twice, main_module_of_copy, second_copy
 from .snapshot import snapshot_of
 from .table_search import tables_in_store
+from .wrong_starts import NO_CONTEXT, refuse_call, run_context
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -527,7 +529,7 @@ class App:
             after.paused = before.paused
         return moved
 
-    @asynccontextmanager
+    @run_context
     async def running(
         self, *, on_failure: Callable[[BaseException], None] | None = None, ends_process: bool = False
     ) -> AsyncIterator[App]:
@@ -649,3 +651,9 @@ class App:
         unlimited).
         """
         run_as_main(self, wait, sys._getframe(1))
+
+    if not TYPE_CHECKING:
+        __call__ = refuse_call
+        do_not_call_in_templates = True  # Django would otherwise call the app, to render {{ app.health }}
+        # There are no methods for the exit, because containers enter each object whose class has both methods.
+        __enter__ = __aenter__ = Refusal(NO_CONTEXT)

@@ -22,6 +22,8 @@ from streamfw.util.functions import location_of
 from streamfw.vocabulary.declaration import Declaration, declarations
 from streamfw.vocabulary.router import Router
 
+from .wrong_starts import refuse_call
+
 __all__ = ["build_app"]
 
 _KEYWORDS: Final[Mapping[type, str]] = {
@@ -84,7 +86,8 @@ def _declarations(handlers: Sequence[Callable[..., Any] | Router], builder: Buil
         seen.append(handler)
         marked = declarations(handler)
         if not marked:
-            place = location_of(handler) if callable(handler) else ""
+            is_app = getattr(type(handler), "__call__", None) is refuse_call  # noqa: B004 - an app has no location
+            place = location_of(handler) if callable(handler) and not is_app else ""
             builder.wrong(name, "is not marked with @subscriber, so nobody knows what it handles", place)
         # The app must call the object that it was given. That may be a bound method, or a decorator's wrapper around
         # the function that @subscriber has marked.

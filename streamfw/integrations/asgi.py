@@ -66,6 +66,7 @@ def lifespan(
 
     If a `TestApp` runs the app already, the lifespan uses it and does not run it again.
     """
+    _require_app(app, "lifespan", "FastAPI(lifespan=lifespan(app))")
 
     @asynccontextmanager
     async def run(web: Any) -> AsyncGenerator[Mapping[str, Any], None]:
@@ -78,6 +79,15 @@ def lifespan(
             yield {**(state or {}), STATE: app}
 
     return run
+
+
+def _require_app(app: object, function: str, example: str) -> None:
+    """A web framework that is given the `function` itself calls it with its own application or with a request."""
+    if not hasattr(app, "running") and not hasattr(app, "health"):
+        raise TypeError(
+            f"{function}() takes the streamfw App, not {type(app).__name__}: call it with your App, and give the "
+            f"result to the web application, as in {example}"
+        )
 
 
 def require_loop_of(app: App) -> None:
@@ -107,6 +117,7 @@ def health(app: App, *, details: bool = True) -> HealthEndpoint:
     The body is JSON: ``{"ok": false, "subscribers": {"ship('orders')": {"ok": false, "detail": "..."}}}``. With
     `details` False it contains only ``ok``, for public endpoints. Mount it, or use it in a Starlette ``Route``.
     """
+    _require_app(app, "health", 'Route("/health", health(app))')
     return HealthEndpoint(app, details)
 
 

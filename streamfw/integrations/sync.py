@@ -28,6 +28,7 @@ from streamfw.jobs import Jobs
 from streamfw.orm.current import OfHandler
 from streamfw.util import handler_process
 from streamfw.util.locks import SetupLock
+from streamfw.util.refusal import Refusal
 from streamfw.util.waiting import run_here, run_in, start_thread, with_loop
 from streamfw.vocabulary.router import Router
 
@@ -207,7 +208,7 @@ class SyncApp:
     def call(self, method: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Return the result of an async method of the app, or of one of its components."""
         if asyncio._get_running_loop() is not None:
-            raise RuntimeError("this would block the event loop that it runs in: await the methods of the app itself")
+            raise RuntimeError(self._advice_for_async_code(method))
         while (copy := self._copy_for_tests()) is not None:
             of_copy = getattr(copy, method.__name__) if getattr(method, "__self__", None) is self.app else method
             try:
@@ -235,6 +236,27 @@ class SyncApp:
             if any(locking_connection(one) is not None for one in self.app.build().brokers.values()):
                 error.add_note(_OWN_LOCK)
             raise
+
+    def _advice_for_async_code(self, method: object) -> str:
+        """Say how async code calls `method`. Awaiting it works only if the app runs in the caller's event loop."""
+        method = method.func if isinstance(method, partial) else method
+        name, owner = getattr(method, "__name__", "method"), getattr(method, "__self__", None)
+        if owner is self.app:
+            awaited, in_thread = f"app.{name}", f"sync_app.{name}"
+        elif isinstance(owner, Jobs):
+            awaited, in_thread = f"jobs.{name}", f"sync_app.jobs.{name}"
+        else:
+            awaited, in_thread = name, f"sync_app.call, {name}"
+        problem = f"{name}() of a SyncApp would block the event loop that it is called in"
+        if self.app._current is not None and self.app.build().offload.loop is asyncio._get_running_loop():
+            return f"{problem}. The app runs in this loop, so write `await {awaited}(..)`"
+        advice = f"{problem}: write `await asyncio.to_thread({in_thread}, ..)`"
+        if self.app._current is not None or handler_process.IN_CHILD:  # the app runs in another thread or process
+            return advice
+        return (
+            f"{advice}. A program that is async throughout needs no SyncApp: it writes `await {awaited}(..)` inside "
+            "`async with app.running():`, or runs the app with FastAPI(lifespan=lifespan(app))"
+        )
 
     def _copy_for_tests(self) -> App | None:
         sandbox = current_sandbox()
@@ -339,6 +361,12 @@ class SyncApp:
             raise began[0]
         atexit.register(self.close)
         return began[0]
+
+    if not TYPE_CHECKING:  # as in `App`, there are no methods for the exit
+        __enter__ = __aenter__ = Refusal(
+            "a SyncApp needs no `with`: its first call starts the app, and close() or the end of the process ends it. "
+            "Async code writes `async with app.running():` instead"
+        )
 
 
 @contextmanager

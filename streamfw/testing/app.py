@@ -7,11 +7,10 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import AbstractContextManager, ExitStack
 from contextvars import copy_context
 from types import TracebackType
-from typing import Any, Self, TypeVar, Unpack
+from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack
 
 from streamfw.app import App
 from streamfw.engine.assembly.providers import OVERRIDES
-from streamfw.engine.publishing.path import PublishOptions
 from streamfw.engine.runtime.fetcher import Fetcher
 from streamfw.engine.runtime.plan import Plan
 from streamfw.engine.runtime.workers import WorkerPool
@@ -20,6 +19,8 @@ from streamfw.integrations.asgi import TESTED
 from streamfw.jobs.keeper import Keeper
 from streamfw.message import Message, Outgoing
 from streamfw.outcome import Outcome
+from streamfw.util.refusal import Refusal
+from streamfw.vocabulary.publish_options import PublishOptions
 
 from ._callers import CallerPublishes
 from ._clock import SLACK, VirtualClock
@@ -131,6 +132,12 @@ class TestApp(Observations):
             raise failure
         self._failures.raise_pending()
 
+    if not TYPE_CHECKING:
+        __enter__ = __exit__ = Refusal(
+            "`with TestApp(app)` lacks `async`: in an `async def` test, write `async with TestApp(app) as tb:`. A "
+            "`def` test writes `with SyncTestApp(app) as tb:`"
+        )
+
     def _borrow(self, stack: ExitStack) -> None:
         """Use the app, on memory unless `live`."""
         brokers = None if self._live else self._make_stand_ins
@@ -157,7 +164,7 @@ class TestApp(Observations):
         self._watched = [Watched(one, self._on_error, self._on_end) for one in built.subscribers]
         for one in self._watched:
             one.built.make_plan = self._watching(one, one.built.make_plan)
-        self._routes = {name: path.routes for name, path in built.publish_paths.items() if path.routes is not None}
+        self._routes = {name: path.routes for name, path in built.publish_paths.items() if path.routes}
         self._expected = Expected(self._watched)
         asides = {(one.built.broker, one.built.subscription.dead_letter) for one in self._watched}
         self._outbox = Outbox(self._on_sending, self._on_refused, asides)

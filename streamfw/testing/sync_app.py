@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager, ExitStack, suppress
 from contextvars import copy_context
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, Unpack, cast
 
 from streamfw.app import App
 from streamfw.brokerkit.store.host import HOST
@@ -16,6 +16,7 @@ from streamfw.engine.publishing.publisher import Publisher
 from streamfw.engine.publishing.sync_publisher import of_this_thread
 from streamfw.errors import NotRunning, ReplyTimeout, Unsupported
 from streamfw.jobs import Jobs
+from streamfw.util.refusal import Refusal
 from streamfw.util.waiting import TEST_LOOPS, run_here
 from streamfw.vocabulary.publish_options import PublishOptions
 
@@ -108,6 +109,11 @@ class SyncTestApp(Observations):
         __tracebackhide__ = True
         with self._stack:
             self._wait(self._running_loop(), self._hosted.__aexit__(kind, error, trace), handlers=False)
+
+    if not TYPE_CHECKING:
+        __aenter__ = __aexit__ = Refusal(
+            "a SyncTestApp is for `def` tests: an `async def` test writes `async with TestApp(app) as tb:`"
+        )
 
     # -- what a test does
 

@@ -72,9 +72,22 @@ def test_errors_reach_the_caller() -> None:
     events.close()
 
 
-async def test_it_refuses_to_block_an_event_loop() -> None:
-    with pytest.raises(RuntimeError, match="would block the event loop"):
-        made([]).publish("orders", 1)
+async def test_its_advice_to_async_code_works_wherever_the_app_runs() -> None:
+    app = App(components=[Jobs("orders")])
+    events = SyncApp(app)
+    in_thread = r"would block the event loop.*`await asyncio.to_thread\(sync_app.publish, ..\)`"
+    with pytest.raises(RuntimeError, match=f"{in_thread}.* inside `async with app.running"):
+        events.publish("orders", 1)
+    job = await asyncio.to_thread(events.publish, "orders", 1)
+    with pytest.raises(RuntimeError, match=f"{in_thread}$"):  # now the app has a loop of its own
+        events.publish("orders", 1)
+    with pytest.raises(RuntimeError, match=r"to_thread\(sync_app.jobs.get, ..\)`$"):
+        events.jobs.get(job)
+    await asyncio.to_thread(events.close)
+    async with app.running():
+        with pytest.raises(RuntimeError, match=r"runs in this loop, so write `await app.publish\("):
+            events.publish("orders", 1)
+        await app.publish("orders", 1)
 
 
 def test_a_broker_that_is_away() -> None:

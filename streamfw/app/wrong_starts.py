@@ -1,0 +1,84 @@
+"""Answers the ways of starting an app that other frameworks suggest, but that do not start it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial, wraps
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, NoReturn, ParamSpec, TypeVar
+
+from streamfw.util.refusal import Refusal
+
+__all__ = ["NO_CONTEXT", "Running", "refuse_call", "run_context"]
+
+A = TypeVar("A")
+P = ParamSpec("P")
+R = TypeVar("R")
+
+_IN_WEB_APP: Final = "write FastAPI(lifespan=lifespan(app)), with `lifespan` from streamfw.integrations.asgi"
+_NO_LIFESPAN: Final = f"app.running is not the lifespan of a web application: {_IN_WEB_APP}"
+_REMEDIES: Final = (
+    "in `async def`, write `async with app.running():`. Without an event loop, app.run() runs the handlers until a "
+    "signal, and SyncApp(app) from streamfw.integrations.sync publishes"
+)
+NO_CONTEXT: Final = f"an App is not a context manager: {_REMEDIES}"
+
+
+def refuse_call(app: object, *arguments: object, **options: object) -> NoReturn:
+    """Answer a call of the app, which is how a web server uses its application.
+
+    uvicorn first calls the application without arguments, in case it is a factory, and goes on after a `TypeError`.
+    Any other error ends uvicorn before it listens.
+    """
+    raise RuntimeError(
+        "a streamfw App is not a web application or a function, so uvicorn and other web servers cannot run it: start "
+        f"it with `streamfw run module:app`, or with app.run(). To run it inside a web application, {_IN_WEB_APP}"
+    )
+
+
+class Running(Generic[A]):
+    """What `App.running` returns: an async context manager that gives the app. Like those of `asynccontextmanager`,
+    it can also decorate an async function."""
+
+    def __init__(self, new_context: Callable[[], AbstractAsyncContextManager[A]]) -> None:
+        self._new_context = new_context
+        self._context = new_context()
+
+    async def __aenter__(self) -> A:
+        return await self._context.__aenter__()
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> bool | None:
+        return await self._context.__aexit__(kind, error, trace)
+
+    def __call__(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
+        if hasattr(function, "router"):  # a web application calls its lifespan with itself
+            raise TypeError(_NO_LIFESPAN)
+
+        @wraps(function)
+        async def while_running(*arguments: P.args, **options: P.kwargs) -> R:
+            async with self._new_context():
+                return await function(*arguments, **options)
+
+        return while_running
+
+    if not TYPE_CHECKING:
+        __enter__ = __exit__ = Refusal(f"`with app.running()` lacks `async`: {_REMEDIES}")
+
+        def __await__(self):
+            raise TypeError(f"app.running() is entered, not awaited: {_REMEDIES}")
+
+
+def run_context(method: Callable[Concatenate[A, P], AsyncIterator[A]]) -> Callable[Concatenate[A, P], Running[A]]:
+    """Like `asynccontextmanager`, for a method of the app that takes only keyword arguments."""
+    new_context = asynccontextmanager(method)
+
+    @wraps(method)
+    def running(app: A, /, *arguments: P.args, **options: P.kwargs) -> Running[A]:
+        if arguments and hasattr(arguments[0], "router"):
+            raise TypeError(_NO_LIFESPAN)
+        return Running(partial(new_context, app, *arguments, **options))
+
+    return running

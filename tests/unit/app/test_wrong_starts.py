@@ -1,0 +1,71 @@
+"""Each wrong way to start an app names the right one."""
+
+import sys
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack
+
+import pytest
+import uvicorn
+from fastapi import FastAPI
+from starlette.requests import Request
+
+from streamfw import App
+from streamfw.integrations.asgi import health, lifespan
+from streamfw.integrations.sync import SyncApp
+from streamfw.testing import SyncTestApp, TestApp
+
+
+def test_uvicorn_ends_before_it_listens():
+    with pytest.raises(RuntimeError, match=r"not a web application.*`streamfw run module:app`.*lifespan\(app\)"):
+        uvicorn.Config(App(), log_config=None, ws="none").load()
+
+
+@pytest.mark.parametrize("given", [lambda app: lifespan, lambda app: app, lambda app: app.running, App.running])
+async def test_what_is_no_lifespan(given):
+    web = FastAPI(lifespan=given(App()))
+    with pytest.raises((TypeError, RuntimeError), match=r"FastAPI\(lifespan=lifespan\(app\)\)"):
+        async with web.router.lifespan_context(web):
+            pass
+
+
+def test_health_without_the_call():
+    with pytest.raises(TypeError, match=r"not Request.*health\(app\)"):
+        health(Request({"type": "http"}))
+
+
+async def test_the_wrong_statement():
+    app = App()
+    with pytest.raises(TypeError, match=r"lacks `async`.*async with app.running.*SyncApp"), app.running():
+        pass
+    with pytest.raises(TypeError, match="lacks `async`"):
+        ExitStack().enter_context(app.running())
+    with pytest.raises(TypeError, match="entered, not awaited"):
+        await app.running()
+    with pytest.raises(TypeError, match=r"async with TestApp.*with SyncTestApp"), TestApp(app):
+        pass
+    with pytest.raises(TypeError, match="async with TestApp"):
+        async with SyncTestApp(app):
+            pass
+
+
+@pytest.mark.parametrize("wrapped", [lambda app: app, SyncApp])
+async def test_an_app_is_no_context_manager(wrapped):
+    given = wrapped(App())
+    # From 3.14 on, Python looks for the method of the exit first, and reports its absence itself.
+    text = "async with app.running" if sys.version_info < (3, 14) else "context manager"
+    with pytest.raises(TypeError, match=text), given:
+        pass
+    with pytest.raises(TypeError, match=text):
+        async with given:
+            pass
+    assert not isinstance(given, AbstractContextManager | AbstractAsyncContextManager)
+    assert not hasattr(given, "__aenter__")
+
+
+async def test_running_decorates_a_function():
+    app = App()
+
+    @app.running()
+    async def is_up():
+        return app.health().ok
+
+    assert [await is_up(), await is_up(), app.health().ok] == [True, True, False]
