@@ -339,7 +339,7 @@ def test_a_move_says_what_would_change(run: Run, module: str, monkeypatch: pytes
     of_ship, of_bill, of_pay = (
         "".join(table for handlers, _, table in parts if name in handlers) for name in ("ship", "bill", "pay")
     )
-    assert text.count("no delayed publishing") == 1
+    assert text.count("counted in this process: a crash starts the count again") == 1
     key, where = "on postgres://localhost/x", "on poor://user@there"
     assert [key, where] in rows(of_ship)
     ordered = "over all processes of a group, by key, where ordered_by= asks for it"
