@@ -10,13 +10,15 @@ import logging
 import math
 import random
 from collections.abc import Callable, Mapping
-from typing import Final, TypeAlias
+from types import CoroutineType
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
 from streamfw.errors.commits import refusal_behind
 from streamfw.errors.publishes import lacks_right, never_succeeds
 from streamfw.errors.tracebacks import place_of, summary_of, traceback_of
+from streamfw.errors.unawaited import ACCEPTED, check_awaited
 
 from .errors import (
     Blocked,
@@ -188,10 +190,23 @@ class Backoff(msgspec.Struct, frozen=True, kw_only=True):
 
 def as_outcome(result: object) -> Outcome | None:
     """Return the outcome if a handler's result is one or the class of one. ``return DeadLetter`` means the same as
-    raising it."""
-    if isinstance(result, type) and issubclass(result, Outcome):
-        return result()
-    return result if isinstance(result, Outcome) else None
+    raising it.
+
+    Raises `TypeError` if the result is a coroutine, which means that an ``await`` is missing. Every layer that commits,
+    marks, stores or publishes after a handler asks here first, so none of them takes that mistake for a success.
+    """
+    if isinstance(result, (Outcome, type)):
+        if isinstance(result, Outcome):
+            return result
+        return result() if issubclass(result, Outcome) else None
+    kind = type(result)
+    if kind is list or kind is tuple:
+        values: Any = result
+        if values and type(values[0]) is CoroutineType:
+            check_awaited(values)
+    elif hasattr(kind, "__await__") and kind not in ACCEPTED:
+        check_awaited(result)
+    return None
 
 
 def is_outcome(result: object) -> bool:

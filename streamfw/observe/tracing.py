@@ -96,6 +96,7 @@ def traced(call: Call, tracer: Tracer[Any], facts: SubscriberFacts) -> Call:
         span = guard(tracer.start, message, facts)
         try:
             result = await call(message)
+            ending = () if span is None else _ended(result)  # It raises for a result that lacks its `await`.
         except Outcome as outcome:
             if span is not None:
                 guard(tracer.end, span, outcome, None)
@@ -105,7 +106,7 @@ def traced(call: Call, tracer: Tracer[Any], facts: SubscriberFacts) -> Call:
                 guard(tracer.end, span, None, error)
             raise
         if span is not None:
-            guard(tracer.end, span, *_ended(result))
+            guard(tracer.end, span, *ending)
         return result
 
     return call_traced

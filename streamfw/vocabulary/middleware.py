@@ -26,6 +26,8 @@ from streamfw.errors.endings import ends_app
 from streamfw.message import MessageBatch, Outgoing
 from streamfw.outcome import as_outcome
 
+from .missing_awaits import checking_call_next
+
 __all__ = ["Call", "Middleware", "Next", "NextPublish", "PublishMiddleware", "compose", "compose_batch"]
 
 NextPublish: TypeAlias = Callable[[Outgoing], Awaitable[object]]
@@ -42,7 +44,7 @@ def compose(call: Next, middleware: Sequence[Middleware]) -> Next:
     """Return `call` inside `middleware`, the first one outermost. Closures, because a `partial` with a keyword costs
     twice as much."""
     for layer in reversed(middleware):
-        call = _around(layer, call)
+        call = _around(checking_call_next(layer), call)
     return call
 
 
@@ -56,7 +58,7 @@ def _around(layer: Middleware, inner: Next) -> Next:
 def compose_batch(call: Next, middleware: Sequence[Middleware]) -> Next:
     """Do the same for batch handlers, whose middleware may remove messages."""
     for layer in reversed(middleware):
-        call = _around_batch(layer, call)
+        call = _around_batch(checking_call_next(layer), call)
     return call
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import cast
+from typing import Any, cast
 
 from streamfw.broker import Source
 from streamfw.component import UsingSubscriber
@@ -22,10 +22,12 @@ from streamfw.outbox.relay import Relay
 from streamfw.outcome import Outcome, Policy
 from streamfw.vocabulary.declaration import Batch, Declaration
 from streamfw.vocabulary.middleware import Call, Middleware, compose, compose_batch
+from streamfw.vocabulary.missing_awaits import checking_result
 
 from .built import AppDeclaration
 from .compiled import Compiled
 from .components import handler_layers, telling
+from .signature import returned
 from .transactions import TransactionUse, with_middleware
 from .wrappers import in_a_task, putting_aside
 
@@ -64,6 +66,8 @@ def layered(
         ]
         recorder = JobRecorder(keeper, using, policy.suspects, eager=bool(inside_inbox))
         layers.insert(max(inside_inbox, default=0), recorder.keep_result)
+    if d.publishes is None and all(part in (Any, type(None)) for part in returned(d.handler)):
+        call = checking_result(call, d.handler, layers)  # No result is expected, so nothing else may look at it.
     call = with_middleware(d, using, call, lambda inner: (compose if d.batch is None else compose_batch)(inner, layers))
     if d.task_per_message:
         call = in_a_task(call)

@@ -22,6 +22,7 @@ from streamfw.brokerkit.signal import Signal
 from streamfw.codec import KeyedDecoder, decoded, undecoded
 from streamfw.errors import CodecUnavailable, PartialFailure
 from streamfw.errors.publishes import never_succeeds
+from streamfw.errors.unawaited import check_awaited
 from streamfw.message import MessageBatch
 from streamfw.outcome import ACK, RELEASE, Ack, DeadLetter, Drop, NotYet, Outcome
 
@@ -298,11 +299,13 @@ class BatchWorkerPool(WorkerPool):
                 raise IndexError(f"PartialFailure names the elements {wrong} of a batch of {len(good)}")
             result = [result.errors.get(index) for index in range(len(good))]
         if not isinstance(result, list | tuple) or len(result) != len(good):
+            check_awaited(result)
             raise TypeError(
                 f"a batch handler returns None or one outcome an element ({len(good)}), not {result!r:.200}"
             )
         for one in result:
             if one is not None and not isinstance(one, BaseException):
+                check_awaited(result)
                 raise TypeError(f"the outcome of an element is None, an outcome or an exception, not {one!r:.200}")
         return [
             ACK if one is None else self.policy.outcome(message, one) for message, one in zip(good, result, strict=True)

@@ -30,6 +30,7 @@ import msgspec
 
 from streamfw.codec import decoded, undecoded
 from streamfw.errors import NotRunning
+from streamfw.errors.unawaited import check_awaited
 from streamfw.observe.logs import configure_logging, logs_json
 from streamfw.outcome import Outcome
 from streamfw.util import handler_process
@@ -228,6 +229,10 @@ def pickled_answer(result: object) -> bytes:
     try:
         return pickle.dumps((True, result), pickle.HIGHEST_PROTOCOL)
     except Exception as error:  # pickling may raise anything
+        try:
+            check_awaited(result)
+        except TypeError as unawaited:
+            return pickled_error(unawaited)
         return pickled_error(TypeError(f"the result, a {type(result).__name__}, cannot be pickled: {error}"))
 
 

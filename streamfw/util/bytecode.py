@@ -1,0 +1,87 @@
+"""Reads from a function's bytecode whether it may have forgotten an ``await``.
+
+The answers are guesses. They only decide which functions are checked while they run, so that the others pay nothing.
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+from collections.abc import Callable
+from functools import lru_cache
+from itertools import pairwise
+from types import CodeType
+from typing import Any, Final
+
+from .functions import function_of
+
+__all__ = ["may_not_await_second_argument", "returns_a_call", "returns_only_constants"]
+
+_CALLS: Final = ("CALL", "CALL_KW", "CALL_FUNCTION_EX")
+_LOADS: Final = ("LOAD_FAST", "LOAD_DEREF")  # Later versions of Python have variants with longer names.
+
+
+def may_not_await_second_argument(function: Callable[..., Any]) -> bool:
+    """Return whether an `async def` function calls its second argument somewhere without awaiting the result."""
+    if (code := _async_code(function)) is None:
+        return False
+    try:
+        names = list(inspect.signature(function).parameters)
+    except (TypeError, ValueError, NameError):  # The signature cannot be read.
+        return False
+    return len(names) > 1 and _has_loose_call(code, names[1])
+
+
+def returns_a_call(function: Callable[..., Any]) -> bool:
+    """Return whether an `async def` function has a statement like ``return send(order)``."""
+    code = _async_code(function)
+    return code is not None and not _before_returns(code).isdisjoint(_CALLS)
+
+
+def returns_only_constants(function: Callable[..., Any]) -> bool:
+    """Return whether an `async def` function returns nothing but constants, such as None."""
+    code = _async_code(function)
+    return code is not None and _before_returns(code) <= {"LOAD_CONST", "LOAD_COMMON_CONSTANT"}
+
+
+def _async_code(function: Callable[..., Any]) -> CodeType | None:
+    code = getattr(inspect.unwrap(function_of(function)), "__code__", None)
+    if isinstance(code, CodeType) and code.co_flags & inspect.CO_COROUTINE:
+        return code
+    return None
+
+
+@lru_cache(maxsize=1024)
+def _before_returns(code: CodeType) -> frozenset[str]:
+    """Return the names of the instructions that come directly before a return."""
+    steps = pairwise(dis.get_instructions(code))
+    return frozenset(step.opname for step, following in steps if following.opname == "RETURN_VALUE")
+
+
+@lru_cache(maxsize=1024)
+def _has_loose_call(code: CodeType, name: str) -> bool:
+    """Return whether a call of the variable `name` is neither awaited nor passed on to another function."""
+    steps = list(dis.get_instructions(code))
+    awaits = [_span(step) for step in steps if step.opname == "GET_AWAITABLE" and not step.arg]  # not `async with`
+
+    def is_awaited(step: dis.Instruction) -> bool:
+        start, end = _span(step)
+        return any(first <= start and end <= last for first, last in awaits)
+
+    loads = [step for step in steps if step.opname.startswith(_LOADS)]
+    starts = {_span(step)[0] for step in loads if step.argval == name}
+    awaited_variables = [step.argval for step in loads if is_awaited(step)]
+    for step, following in pairwise(steps):
+        if step.opname not in _CALLS or _span(step)[0] not in starts or is_awaited(step):
+            continue
+        is_passed_on = following.opname in ("PRECALL", *_CALLS)
+        is_awaited_later = following.opname.startswith("STORE_") and following.argval in awaited_variables
+        if not is_passed_on and not is_awaited_later:
+            return True
+    return False
+
+
+def _span(step: dis.Instruction) -> tuple[tuple[int, int], tuple[int, int]]:
+    """Return the line and column where the source text of an instruction starts, and those where it ends."""
+    place = step.positions or dis.Positions()
+    return (place.lineno or 0, place.col_offset or 0), (place.end_lineno or 0, place.end_col_offset or 0)
