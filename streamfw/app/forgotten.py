@@ -1,6 +1,10 @@
 """Finds handlers that are marked, but that the running app does not have.
 
 Handlers are compared by name, file and line, because a module that is imported twice has two copies of each.
+
+A handler is logged only at level INFO if it may belong to another app: the app's module neither defines nor imports it,
+or a function there gives it to an `App`. `App.running` looks for forgotten handlers only if the app is created at
+module level or in a script.
 """
 
 from __future__ import annotations

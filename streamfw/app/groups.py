@@ -1,4 +1,8 @@
-"""Creates the groups of an app on its brokers, without handling or claiming a message."""
+"""Creates the groups of an app on its brokers, without handling or claiming a message.
+
+Redis channels and temporary RabbitMQ queues store nothing, so they are left out. Kafka stores no first position for a
+group that has members, which matters only if ``start=`` is not ``"earliest"``.
+"""
 
 from __future__ import annotations
 

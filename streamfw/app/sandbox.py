@@ -1,4 +1,10 @@
-"""The seam through which tests keep apps away from real data. `streamfw.testing` fills it."""
+"""The seam through which tests keep apps away from real data. `streamfw.testing` fills it.
+
+Inside a test app under Django's tests, every app publishes to the test app's broker in the same database or server, or
+else to the broker of the same name. A test app replaces the servers that its own app names, and a `SyncTestApp` also
+those with the same broker name. The records of jobs stay readable after the test app has ended, except with
+``live=True``.
+"""
 
 from __future__ import annotations
 

@@ -40,6 +40,21 @@ def document_of(app: App, version: str = "1.0.0") -> Json:
 
     Builds the app, and connects to nothing. The order of the declarations has no effect. Raises the errors of
     `App.build`.
+
+    Facts for which AsyncAPI has no field are in extensions:
+
+    - ``x-streamfw-pattern`` replaces the address of a Kafka pattern, and ``x-streamfw-name`` has a name that contains
+      one of ``{}?#``.
+    - ``x-streamfw-group``, ``x-streamfw-ordered-by`` and ``x-streamfw-dead-letter`` are the subscriber's options.
+    - ``x-streamfw-batch`` marks a batch handler. The schema is that of one message.
+    - ``x-streamfw-source`` describes a source object, such as ``Wal`` or ``QueueTable``.
+    - ``x-streamfw-queue`` and ``x-streamfw-routes`` are a RabbitMQ queue and its bindings.
+    - ``x-streamfw-timezone`` says that a time must or must not have a time zone.
+    - ``x-streamfw-decoded`` is the handler's type under ``DebeziumEnvelope``. The payload is Debezium's event.
+
+    Classes of one name are numbered: ``Order``, ``Order_2``. A handler that takes `bytes` or only a `Message` has a
+    binary payload. Another codec gives its content type, and the same schema as JSON. A class that only the codec knows
+    allows any value, with a warning.
     """
     document = _Writer(app).document(version)
     plain: Json = msgspec.json.decode(msgspec.json.encode(document))  # shares no part, and has no tuples or enums

@@ -102,6 +102,10 @@ class Inbox(Component):
     - `owner`: a name that this process keeps when it restarts, such as that of its pod in a StatefulSet. Then it takes
       over its own claims at once. With ``--workers``, each process needs a name of its own.
     - `scope`: apps with the same scope share their marks (default: the name of the app).
+
+    Subscribers that differ only in their scope or broker each handle a message, but share one row for its id. So they
+    handle the message one after another, and the longer `keep` applies. When a process takes over the claims of an
+    `owner`, an older process of that name can claim nothing more.
     """
 
     name = "inbox"

@@ -39,6 +39,23 @@ class Jobs(Component):
     - `group`: the group whose outcome the records show, if a name has several.
 
     Its methods work while the app runs, and raise `NotRunning` otherwise, and `BrokerError` if the store fails.
+
+    A quick job costs one write after its publish, one read before its handler, and one write before its settlement.
+    Concurrent jobs share these statements. Names without jobs cost no statement. `cancel` takes a tenth of a second,
+    because a subscriber may have read the record that long before it starts the handler.
+
+    Rare cases:
+
+    - The record of a requeued job stays ``dead`` until the handler starts. A finished set sends no second message.
+    - If the dead letter of a set's final message disappears unseen, as by ``dlq purge --force`` or the server's
+      retention, the records of the set stay.
+    - `publish_all` blocks the event loop while it encodes the members. Cancelling or releasing a set writes all its
+      members in one statement, which must fit into the store's timeout for a command.
+    - Publish middleware gets the final message of a set without the caller's context variables.
+    - ``app.cancel(unique_key=)`` ends only the newest job of the key, so use `cancel` for a job that waits for a retry.
+    - In an ordered subscriber, a cancelled job that waits for a retry holds back its key until the retry is due.
+    - A broker's own transaction is refused unless that broker keeps the records, because it would settle the message
+      without the record. For the same reason, a firing that runs in such a transaction has no record.
     """
 
     detailed: ClassVar[bool] = False  # for integrations: see `history`

@@ -3,6 +3,11 @@
 A broker starts a delay when the message reaches it, and may round it up. So a message could overtake the one before it,
 if more were taken off its delay. That is allowed only as far as the earlier one has a safe lead. Another
 process may have sent the earlier one, so a message with a key always leaves that lead to one that was sent at once.
+
+This applies to an outbox without the setting `store`, which leaves delays to the broker. The waiting time is measured
+between the publisher's clock and the relay's. The lead can make a message with a key two seconds late, or more. A relay
+that has restarted or taken over the key does not know the earlier message. The order then holds only if the earlier
+message did not wait in the outbox.
 """
 
 from __future__ import annotations

@@ -13,6 +13,11 @@ Theory of operation
 
     A busy key may never empty its held queue. So once a name is *accepted* again, the rows of its keys follow it for
     all names too, and go to the second queues. Held rows stay where they are, because a move would change their order.
+
+A held queue is named ``outbox.<broker>.to-<digest>.<digest>``, and the name of a second queue ends in ``.left``. Held
+rows of an app with another name are only logged while that app runs a relay. Otherwise they fail health, because a
+stopped neighbour looks like a former name of this app. A store in memory has no held queues, so there a refused row
+holds back its key for all names.
 """
 
 from __future__ import annotations

@@ -55,10 +55,10 @@ Forward = Callable[..., Awaitable[Sequence[PublishError | None]]]
 
 
 class Outbox(msgspec.Struct, frozen=True):
-    """The options of an app's outbox: ``App(.., outbox=Outbox("db"))``, or ``outbox="db"`` for the defaults.
+    """The options of an app's outbox: ``App(.., store="db", outbox=Outbox(always=True))``.
 
-    - `store`: the broker that stores the messages, and whose transactions the handlers use (default: the app's `store`,
-      or ``default``).
+    Every app with the setting `store` has an outbox, so this object is needed only to change the defaults.
+
     - `always`: also store what is published outside of a transaction. Then a publish returns as soon as the store has
       it, even if the broker is away.
     - `relay`: whether this app also sends them on. Of several apps with the same broker, one is enough.
@@ -72,6 +72,10 @@ class Outbox(msgspec.Struct, frozen=True):
     - `slot`, `publication`, `failover`, `max_retained`, `max_stall`: with `emit`, the options of the replication slot,
       with the meanings and defaults that they have in Postgres's ``Wal``. An app that only publishes needs the
       `slot` of its relay.
+
+    The setting `store` has replaced ``Outbox("db")`` and ``outbox="db"``, which name the database here and keep
+    working. Without that setting, the outbox refuses unique messages and leaves delays to the broker. A handler with
+    ``transactional="db"`` is then acknowledged after its commit, and needs an `Inbox` to have its effect once.
     """
 
     store: str = APP_STORE

@@ -2,6 +2,12 @@
 
 A message belongs to the relays of its broker (`owners_of`). If relays read in several groups, each group has a copy of
 it, and one copy counts (`left_from`). A message at the wrong broker cannot be taken back, so in doubt it waits.
+
+Credentials, options, default ports, and ``localhost`` or ``127.0.0.1`` make no difference to a broker's address. Two
+lists of servers match if they have one server in common. The table ``relay`` lists the known relays.
+
+A message without a relay fails the health of the other relays if it may be their own. That is so if its app has their
+name or no name, or if its app only stores messages and has no known relay. A store in memory does not keep apps apart.
 """
 
 from __future__ import annotations

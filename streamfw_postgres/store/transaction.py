@@ -1,4 +1,14 @@
-"""A handler's transaction, in two round trips: each of ``BEGIN`` and ``COMMIT`` takes our statements along."""
+"""A handler's transaction, in two round trips: each of ``BEGIN`` and ``COMMIT`` takes our statements along.
+
+A transaction costs two round trips on top of the handler's statements and publishes. If n messages share it, each costs
+2 / n. With leases and a backlog, each commit begins the next transaction, which leaves one round trip. That needs a
+handler without inbox, ORM, order, limit, timeout, pooler or serializable isolation. Row locks add two round trips for
+the claim, and one with ``attempts=``. The inbox adds none if the message id is ASCII.
+
+If the server limits the time of transactions, any connection that is lost after that time fails the attempt. The
+exception is a shutdown that the server reports, which asyncpg 0.31 does not pass on. With ``transactional="db"``, a
+handler that sets its isolation level turns off the protection against its own commit, with a warning.
+"""
 
 from __future__ import annotations
 

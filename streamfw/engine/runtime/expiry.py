@@ -4,6 +4,10 @@ Theory of operation
     Both count from the due time: the header `DUE`, or else the broker's timestamp. A worker compares the deadline with
     its own clock before each attempt, outside of all layers. So an expired message takes no permit and no transaction.
     A layer that waits afterwards returns the message as `NotYet` if `Slot.deadline` has passed. A worker then ends it.
+
+The deadline is also checked after a wait for a thread or a child process. Only then does middleware see an expired
+message. AMQP's ``expiration`` counts from the message's timestamp, or from its arrival if the queue has delivered it
+after that deadline.
 """
 
 from __future__ import annotations

@@ -12,6 +12,17 @@ Theory of operation
 
     The measurement adds up the planned pauses between looks instead of reading a clock. So a process that was suspended
     for an hour does not count as stalled.
+
+Because any doubt counts as healthy, these stalls go unnoticed:
+
+- The broker does not answer the question for due messages. The subscriber's state is then usually ``away``.
+- Another process takes each message soon. Without an order, a lasting backlog of 20 counts all the same on a database
+  or Redis.
+- A RabbitMQ queue sends nothing while this process has unsettled messages, or while an ordered queue has several
+  consumers.
+- The source belongs to a broker package that does not implement `Source.due_messages`.
+
+If a source polls rarely, its timeout is at least 2.6 times as long as its poll.
 """
 
 from __future__ import annotations

@@ -19,6 +19,11 @@ Theory of operation
     message costs no request there, a process keeps its unused permits and renews them every second. It gives them back
     like any other once it has seen that permits are scarce. On such a broker, processes also take turns at a rate.
     Otherwise a busy process would keep the rate for ever, because it knows best when its own begins stop counting.
+
+A busy process asks the store about once a second, for many keys in one statement. A waiting process asks five times a
+second. On a `PermitStore`, a process keeps unused permits for 30 seconds, so another process may wait a second for one.
+After permits were scarce, they go back at once for 30 seconds, which costs up to two requests per message. Except on
+Postgres and Kafka, several processes may each leave an unused reservation for the same key.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """The task API: that of Django 6, or else the backport.
 
 With both installed, the backport's decorator also creates Django's tasks, because it asks the backend for the class.
+Signals and exceptions are then those of ``django.tasks``.
 """
 
 from __future__ import annotations

@@ -33,6 +33,8 @@ def app(*handlers: Callable[..., Any] | Router, **options: Any) -> App:
 
     Django's default database is its default broker, unless the options or the settings name another one. Tasks then
     use the broker ``tasks``. Raises `ConfigError` for a mistake in ``settings.TASKS``.
+
+    A `Jobs` among the components shares the records and the longest `keep` of the tasks, and cannot have ``group=``.
     """
     aliases, brokers = sound_aliases(), dict(options.pop("brokers", None) or {})
     given = brokers | ({"default": options["broker"]} if options.get("broker") else {})
