@@ -41,6 +41,7 @@ class Slot:
         "drained",
         "expired",
         "for_good",
+        "handled",
         "holds",
         "in_thread",
         "message",
@@ -48,17 +49,19 @@ class Slot:
         "spoiled",
         "started",
         "stubborn",
+        "subscriber",
         "task",
         "unanswered",
     )
     task: Worker
     reserve: Callable[[Slot], Delivery | None]  # see `WorkerPool.reserve`
 
-    def __init__(self, clock: Callable[[], float]) -> None:
-        self.clock = clock
+    def __init__(self, clock: Callable[[], float], subscriber: str = "") -> None:
+        self.clock, self.subscriber = clock, subscriber
         self.started = self.deadline = 0.0
         self.in_thread = False
         self.message: object = None
+        self.handled: Delivery | None = None  # of the messages that share a commit, the one whose handler runs
         self.spoiled = False  # the task was cancelled and cannot be reused
         self.for_good = False  # even after `uncancel`
         self.expired = False  # cancelled by the timeout
@@ -84,6 +87,11 @@ class Slot:
     def message_ids(self) -> list[str]:
         """The ids of these messages."""
         return [str(message.message_id) for message in self.messages]
+
+    @property
+    def handled_ids(self) -> list[str]:
+        """The ids of the messages that the running handler was called with."""
+        return self.message_ids if self.handled is None else [str(self.handled.message_id)]
 
     def shown_ids(self, most: int) -> str:
         """Return at most `most` ids as text for the log."""

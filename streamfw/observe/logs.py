@@ -9,10 +9,13 @@ Records about a subscriber have these fields, for filters and counts:
     message_id, attempt, key    in records about one message
     error_type                  in records about an error
     error_place, error_count    in records about a failed message: the line, and the failures of this type there
+
+`handler_records` adds fields to the records that a handler writes itself.
 """
 
 from __future__ import annotations
 
+import copy
 import json
 import logging
 import sys
@@ -26,6 +29,8 @@ from streamfw.errors.tracebacks import place_of, summary_of, traceback_of
 from streamfw.message import Message, MessageBatch
 from streamfw.outcome import DeadLetter, Drop, Outcome, Retry
 from streamfw.util.printable import one_line, printable
+
+from .handler_records import is_labelled
 
 if TYPE_CHECKING:
     from streamfw.broker import Subscription
@@ -177,6 +182,20 @@ class TextFormatter(logging.Formatter):
 
     def __init__(self, process: bool = False) -> None:
         super().__init__(f"%(asctime)s %(levelname)s {'[%(process)d] ' if process else ''}%(name)s %(message)s")
+
+    def formatMessage(self, record: logging.LogRecord) -> str:
+        """Return the first line. If a handler wrote the record, its subscriber and message come before the text."""
+        subscriber = getattr(record, "subscriber", None)
+        if subscriber is None or not is_labelled(record.name):
+            return super().formatMessage(record)
+        origin = str(subscriber)
+        if (message_id := getattr(record, "message_id", None)) is not None:
+            origin += f", message {one_line(str(message_id))}"
+        if isinstance(batch := getattr(record, "message_ids", None), list) and len(batch) > 1:
+            origin += f" and {len(batch) - 1} more"
+        labelled = copy.copy(record)  # Other formatters get the same record.
+        labelled.message = f"[{origin}] {record.message}"
+        return super().formatMessage(labelled)
 
     def format(self, record: logging.LogRecord) -> str:
         """Return the record as text."""

@@ -1,6 +1,6 @@
 """What code may need to know if it runs in a child process for handlers.
 
-The child sets these variables while it starts. So read them through this module, and do not import their values.
+The child changes these variables. So read them through this module, and do not import their values.
 """
 
 from __future__ import annotations
@@ -8,12 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-__all__ = ["HANDLERS", "IN_CHILD", "PARENT"]
+__all__ = ["HANDLERS", "IN_CHILD", "PARENT", "WORK"]
 
 IN_CHILD = False
 """True in a child process. A child imports the app's modules, but must not run the app."""
 HANDLERS: list[object] = []
 """The handlers that this child process runs."""
+WORK: tuple[str, list[str]] | None = None
+"""The subscriber and the message ids of the job that this child process runs now."""
 PARENT: Callable[..., Any] | None = None
 """Calls the parent process. It is None outside of a child, and while a child still imports its handlers.
 

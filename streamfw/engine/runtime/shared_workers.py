@@ -45,7 +45,7 @@ class SharedWorkerPool(BatchWorkerPool):
     def __init__(self, plan: Plan, lanes: Lanes, events: PoolEvents, to_settle: Signal, done: list[Settlement]) -> None:
         super().__init__(plan, lanes, events, to_settle, done)
         assert plan.sharing is not None
-        self._where, self._within = plan.where, plan.sharing.within
+        self._within = plan.sharing.within
         self._together = plan.sharing.transaction(self._call_each)
         self._size = self.batch.size
         self._alone: set[int] = set()
@@ -145,12 +145,12 @@ class SharedWorkerPool(BatchWorkerPool):
         slot.started = began = clock()
         timed = self.expiry.candidates(messages)
         for count, message in enumerate(messages, 1):
-            result, message.unit = None, unit
+            result, message.unit, slot.handled = None, unit, message
             try:
                 if not message.lost and not (timed and self._has_expired(message)):
                     result = await (apart(call, message, copy_context()) if self.isolated else call(message))
             finally:
-                message.unit = None
+                message.unit = slot.handled = None
                 # A handler may have caught the error of a lock that only the sharing has caused.
                 waited = unit.watch is not None and unit.watch.waited
                 if failed := result is not ACK or slot.spoiled or waited or unit.was_ended():

@@ -36,6 +36,7 @@ from streamfw.brokerkit.signal import Signal
 from streamfw.contracts.slot import DRAIN, SLOT, Slot, Worker
 from streamfw.errors.endings import ends_app
 from streamfw.message import NO_HEADERS
+from streamfw.observe.handler_records import label_records
 from streamfw.outcome import ACK, RELEASE, Outcome
 
 from .context import apart, clean_context, one_turn
@@ -77,6 +78,7 @@ class WorkerPool:
     def __init__(self, plan: Plan, lanes: Lanes, events: PoolEvents, to_settle: Signal, done: list[Settlement]) -> None:
         self.call, self.policy, self.lanes = plan.call, plan.policy, lanes
         self.workers, self.timeout, self.clock = plan.workers, plan.timeout, plan.clock
+        self._where = plan.where
         self.ready: deque[Delivery] = deque()
         self.slots: set[Slot] = set()
         self.idle: list[Signal] = []
@@ -98,6 +100,7 @@ class WorkerPool:
         self._alarm: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
+        label_records()
         self._loop = asyncio.get_running_loop()
         self._context = copy_context()  # every worker starts from a copy
         for _ in range(self.workers):
@@ -112,7 +115,7 @@ class WorkerPool:
         return self._work(slot)
 
     def _spawn(self) -> None:
-        slot = Slot(self.clock)
+        slot = Slot(self.clock, self._where)
         slot.reserve = self.reserve
         self.slots.add(slot)
         context = self._context.copy()

@@ -1,8 +1,9 @@
 """A child process for handlers, from the child's side.
 
 A child imports its handlers and reports that it is ready. Then it takes one job after another: (number of the target,
-arguments, keyword arguments) -> (True, result) or (False, exception). Before that, it may send calls for the
-parent: (None, (function, arguments)), which are answered in the same way. Everything is pickled, with its length first.
+arguments, keyword arguments, `handler_process.WORK`) -> (True, result) or (False, exception). Before that, it may send
+calls for the parent: (None, (function, arguments)), which are answered in the same way. Everything is pickled, with its
+length first.
 
 SIGINT and SIGTERM are ignored, because a service manager or a terminal may signal all processes of a service, and the
 parent lets running jobs finish.
@@ -31,6 +32,7 @@ import msgspec
 from streamfw.codec import decoded, undecoded
 from streamfw.errors import NotRunning
 from streamfw.errors.unawaited import check_awaited
+from streamfw.observe.handler_records import label_records
 from streamfw.observe.logs import configure_logging, logs_json
 from streamfw.outcome import Outcome
 from streamfw.util import handler_process
@@ -185,6 +187,7 @@ def _set_up(setup: Setup, functions: list[Callable[..., Any]]) -> tuple[str, str
         text = f"{type(error).__name__}: {error}"
         return where, f"a process that runs it cannot be set up (its error output says where): {text}"
     configure_logging(setup.log_json, setup.log_level, process=True)
+    label_records()
     return None
 
 
@@ -215,12 +218,14 @@ def _function(target: Target) -> Callable[..., Any]:
 def _done(functions: list[Callable[..., Any]], job: bytes) -> bytes:
     """Do one job. Return its pickled result or error."""
     try:
-        call: tuple[int, tuple[Any, ...], dict[str, Any]] = pickle.loads(job)
-        number, args, kwargs = call
+        call: tuple[int, tuple[Any, ...], dict[str, Any], tuple[str, list[str]] | None] = pickle.loads(job)
+        number, args, kwargs, handler_process.WORK = call
         with around_call():
             result: object = functions[number](*args, **kwargs)
     except BaseException as error:  # also SystemExit, which the parent raises
         return pickled_error(error)
+    finally:
+        handler_process.WORK = None
     return pickled_answer(result)
 
 

@@ -137,11 +137,12 @@ class Processes:
     async def call(self, number: int, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         """Return or raise what target `number` does. Raises `WorkerDied` if its process ends first, and `TypeError` for
         values that cannot be pickled. If cancelled, it kills the process."""
+        slot = SLOT.get(None)
+        work = None if slot is None else (slot.subscriber, slot.message_ids)  # for the handler's log records
         try:
-            job = framed(pickle.dumps((number, args, kwargs), pickle.HIGHEST_PROTOCOL))
+            job = framed(pickle.dumps((number, args, kwargs, work), pickle.HIGHEST_PROTOCOL))
         except Exception as error:  # pickling may raise anything
             raise TypeError(f"the arguments of {self._targets[number].where} cannot be pickled: {error}") from error
-        slot = SLOT.get(None)
         if slot is not None:
             slot.wait()
         child = await self._take()
