@@ -221,30 +221,40 @@ async def exported(server):
     return found
 
 
-def promtool_test(name, fires, values, labels):
-    rule, series = RULES[name], []
+def series_of(job, values, labels):
+    series = []
     for key, processes in values.items():
         metric, _, state = key.partition(" ")
         for worker, samples in enumerate(processes):
-            own = {**labels[metric], "job": "shop", "worker": worker} | ({"state": state} if state else {})
+            own = {**labels[metric], "job": job, "worker": worker} | ({"state": state} if state else {})
             selector = ",".join(f'{label}="{value}"' for label, value in own.items())
             series.append({"series": f"streamfw_{metric}{{{selector}}}", "values": samples})
-    available = {**labels[next(iter(values)).partition(" ")[0]], "job": "shop"}
+    return series
+
+
+def alert_of(job, rule, values, labels):
+    available = {**labels[next(iter(values)).partition(" ")[0]], "job": job}
     kept = {label: available[label] for label in re.search(r"by \((.*?)\)", rule["expr"])[1].split(", ")}
     texts = {
         key: re.sub(r"{{ \$labels\.(\w+) }}", lambda label: kept[label[1]], text)
         for key, text in rule["annotations"].items()
     }
-    expected = [{"exp_labels": kept | rule["labels"], "exp_annotations": texts}] if fires else []
-    asked = [
-        {"eval_time": f"{MINUTES}m", "alertname": other["alert"], "exp_alerts": expected if other is rule else []}
-        for other in RULES.values()
-    ]
-    return {"name": f"{name} {values}", "interval": "1m", "input_series": series, "alert_rule_test": asked}
+    return {"exp_labels": kept | rule["labels"], "exp_annotations": texts}
 
 
 async def test_alerts_fire_and_stay_silent_on_the_series_of_a_real_app(server, sql, tmp_path):
+    """Each case is a job of its own, so promtool evaluates the rules once for all cases."""
     labels = await exported(server)
-    tests = {"rule_files": [str(FILE)], "tests": [promtool_test(*case, labels) for case in CASES]}
-    (tmp_path / "tests.yaml").write_text(yaml.safe_dump(tests))
+    series, expected = [], {name: [] for name in RULES}
+    for number, (name, fires, values) in enumerate(CASES):
+        job = f"case-{number}-{name}"
+        series += series_of(job, values, labels)
+        if fires:
+            expected[name].append(alert_of(job, RULES[name], values, labels))
+    asked = [
+        {"eval_time": f"{MINUTES}m", "alertname": rule["alert"], "exp_alerts": expected[name]}
+        for name, rule in RULES.items()
+    ]
+    test = {"interval": "1m", "input_series": series, "alert_rule_test": asked}
+    (tmp_path / "tests.yaml").write_text(yaml.safe_dump({"rule_files": [str(FILE)], "tests": [test]}))
     assert "SUCCESS" in run("test", "rules", tmp_path / "tests.yaml")
