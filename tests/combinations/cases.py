@@ -364,11 +364,11 @@ def random_cases(seed, count, given=None):
     return found
 
 
-# `make test` pairs these values. A deploy is a join and a leave, and each case begins as one without an event.
+# `pairwise` pairs these values. A deploy is a join and a leave, and each case begins as one without an event.
 _PLAIN = {"second": "none", "third": "none", "pace": "quick", "peer": "none", "change": "none", "target": "none"}
 _PAIRED = {axis: values for axis, values in AXES.items() if axis not in _PLAIN}
 _PAIRED["event"] = [event for event in AXES["event"] if event not in ("none", "join", "leave")]
-# These values make a case long, so `make test` pairs each with few others. `make soak` pairs them with all.
+# These values make a case long, so `pairwise` pairs each with few others. The random cases pair them with all.
 _SPARSE = [
     ((other, known), (axis, value))
     for other, axis in (("source", "pace"), ("event", "pace"), ("source", "peer"), ("source", "change"))
@@ -422,3 +422,17 @@ def _add_sparse(pair, found, rng):
     given = {name: default for name, default in _PLAIN.items() if name != "target"}
     if case := completed(given | dict(pair), rng):
         found.append(case)
+
+
+def values_of(case):
+    """Return what `each_value` must cover of a case: its values, and its source with and without an order."""
+    return {*case._asdict().items(), (case.source, case.order)}
+
+
+def each_value(cases):
+    """Return few of these cases that together have all their `values_of`."""
+    missing, found = set().union(*map(values_of, cases)), []
+    while missing:
+        found.append(max(cases, key=lambda case: len(values_of(case) & missing)))
+        missing -= values_of(found[-1])
+    return found

@@ -80,7 +80,7 @@ def servers(directory, cases=None):
     sources, impatient = {"kafka", "rabbit", "redis", "mysql"}, True
     if cases is not None:
         sources = {kind for case in cases for kind in (case.source, case.target)}
-        impatient = any(case.source == "rabbit" and case.has("timeout") for case in cases)
+        impatient = any(map(needs_impatient_rabbit, cases))
     with ExitStack() as stack:
         server = stack.enter_context(postgres.own(postgres.NEWEST, directory, settings=_SETTINGS)).facts
         asyncio.run(_make_template(server))
@@ -93,6 +93,10 @@ def servers(directory, cases=None):
             stack.enter_context(redis.own(directory, **redis.DURABLE)).url if "redis" in sources else None,
             stack.enter_context(mysql.shared(directory)) if "mysql" in sources else None,
         )
+
+
+def needs_impatient_rabbit(case):
+    return case.source == "rabbit" and case.has("timeout")
 
 
 @contextmanager
@@ -228,7 +232,7 @@ async def _add_broker(kind, case, servers, site, stack):
         stack.push_async_callback(_delete_topics, servers.kafka, site.name)
         return servers.kafka.url
     if kind in ("rabbit", "stream"):
-        node = servers.impatient_rabbit if case.source == "rabbit" and case.has("timeout") else servers.rabbit
+        node = servers.impatient_rabbit if needs_impatient_rabbit(case) else servers.rabbit
         vhosts = rabbit.Vhosts(node, "combinations")
         vhost = await asyncio.to_thread(vhosts.create)
         stack.push_async_callback(asyncio.to_thread, vhosts.drop, vhost)

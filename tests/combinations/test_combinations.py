@@ -7,11 +7,11 @@ import pytest
 
 from tests.services.postgres import Postgres
 
-from .cases import IMPOSSIBLE, REFUSED, Case, completed, pairs_of, pairwise, random_cases
+from .cases import AXES, IMPOSSIBLE, REFUSED, Case, completed, each_value, pairs_of, pairwise, random_cases
 from .ledger import MAIN
 from .running import run
 from .service import Service
-from .site import Site, databases_of, servers
+from .site import Site, databases_of, needs_impatient_rabbit, servers
 
 pytestmark = pytest.mark.xdist_group("combinations")
 
@@ -32,13 +32,27 @@ ONCE_BROKEN = [  # these need more than two values
 ]
 
 
+def assert_all_pass(cases, services_directory, directory, processes):
+    with servers(services_directory, cases) as running:
+        failures, _ = run(cases, running, directory, processes=processes)
+    assert not failures, f"{len(failures)} cases failed:\n" + "\n".join(failures)
+
+
+@pytest.mark.timeout(900)
+def test_every_value(services_directory, tmp_path):
+    """A part of the next test's cases. It leaves out those that need a RabbitMQ node of their own."""
+    cases = each_value([case for case in pairwise() if not needs_impatient_rabbit(case)])
+    assert {case.source for case in cases} == set(AXES["source"])
+    cases += [case for case in map(Case.parse, ONCE_BROKEN) if not needs_impatient_rabbit(case)]
+    assert_all_pass(cases, services_directory, tmp_path, processes=1)
+
+
+@pytest.mark.soak
 @pytest.mark.timeout(1800)
 def test_every_pair_of_values(services_directory, tmp_path):
     cases = pairwise()
     assert set().union(*map(pairs_of, random_cases(1, 300))) <= set().union(*map(pairs_of, cases))
-    with servers(services_directory) as running:
-        failures, _ = run([*cases, *map(Case.parse, ONCE_BROKEN)], running, tmp_path, processes=2)
-    assert not failures, f"{len(failures)} cases failed:\n" + "\n".join(failures)
+    assert_all_pass([*cases, *map(Case.parse, ONCE_BROKEN)], services_directory, tmp_path, processes=2)
 
 
 @pytest.mark.parametrize(("pattern", "reason"), REFUSED)
