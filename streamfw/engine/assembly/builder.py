@@ -1,8 +1,9 @@
 """Builds an app: turns its declarations into plans, and finds all mistakes.
 
-The steps are in `Builder.build`. `services` makes the parts that the whole app shares, `subscribers` builds each
-subscriber from them, and `publisher_use` each publisher. This module adds the checks that concern several of them. No
-step stops at a mistake: all report to one `Findings`, which raises the mistakes together at the end.
+The steps are in `Builder.build`. The module `services` makes the parts that the whole app shares. From those parts,
+`subscribers` builds each subscriber, and `publisher_use` builds each publisher. This module adds the checks that
+concern several subscribers or publishers. No step stops at a mistake: all report to one `Findings`, which raises the
+mistakes together at the end.
 """
 
 from __future__ import annotations
@@ -86,14 +87,17 @@ class Builder:
         )
 
     def tables_in_doubt(self) -> frozenset[str]:
-        """Return the tables that `build` has left on the default broker although the store may have them."""
+        """Return the tables that may be in the default broker's database or in the store.
+
+        `build` cannot ask the servers, and has assumed the default broker.
+        """
         return frozenset(one.table for one in self._in_doubt)
 
 
 def _check_declarations(services: Services, selection: Selection, findings: Findings) -> None:
     """Check the subscribers against each other and against the configuration, and add the routes to their tables.
 
-    Routes and jobs also depend on the subscribers that run in other processes.
+    The routes, and the checks of jobs, cover all declared subscribers, including those that run in other processes.
     """
     selection.check_names(services.declared)
     for d in services.declared:

@@ -27,8 +27,8 @@ class Compiled(msgspec.Struct, kw_only=True):
       a `SyncPublisher`.
     - `units`: the class of each parameter that takes the transaction. `uses_unit` says that one of them is required.
     - `pools`: the class and marker of each parameter that takes a pool. `borrows` names the brokers that lend them.
-    - `arguments`: the source code of each argument, in the order of the parameters. Those that components fill are
-      missing, and `components` lists these components.
+    - `arguments`: the source code of each argument, in the order of the parameters. It omits the parameters that a
+      component fills. `components` lists the components that fill them.
     - `raw_body`: the parameter whose body is sent to a child process as bytes, and decoded there.
     - `provided`: a function that calls the providers of ``Depends`` and then the handler. It is None without providers.
     """

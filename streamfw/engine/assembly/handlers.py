@@ -53,11 +53,14 @@ class HandlerCompiler:
         return compiled
 
     def check_signature(self, d: Declaration) -> None:
-        """Report the mistakes in the parameters of a subscriber that other mistakes already keep from being built."""
+        """Only report the mistakes in a handler's parameters. This is for a subscriber that cannot be built anyway."""
         self.compile(d, lambda annotation: lambda body: body)
 
     def call_of(self, d: Declaration, compiled: Compiled) -> Call:
-        """Return the call that runs the handler in its loop, thread or process, and publishes or replies its result."""
+        """Return the call that runs the handler in the event loop, a thread or a process.
+
+        The call also publishes the handler's result, or sends it as a reply.
+        """
         services = self._services
         uses_orm = services.transactions.orm_of(d) is not None
         run_elsewhere(services.offload, d, d.codec or services.app.codec, compiled, uses_orm)
@@ -95,7 +98,8 @@ class HandlerCompiler:
         )
         declared_place = place_of(d.handler, d.run_in)
         try:
-            # A test may run a handler in a thread instead of a process. It still reports what a process would refuse.
+            # A test may run a handler in a thread instead of a process. The handler is compiled for its declared place
+            # first, so that the test still reports what a process would refuse.
             compiled = compile_for(place=declared_place)
             if actual_place(d) != declared_place:
                 compiled = compile_for(place=actual_place(d))

@@ -41,7 +41,7 @@ class Providers(NamedTuple):
 
 
 def read_providers(reader: ParameterReader, dependencies: object) -> Providers:
-    """Add what the providers ask for to the arguments in `reader`, which also gets the mistakes.
+    """Add the arguments that the providers need to `reader`, and report the providers' mistakes to `reader` too.
 
     `dependencies` is the subscriber's option: providers whose values no parameter takes.
     """
@@ -74,7 +74,10 @@ def _refused(reader: ParameterReader, mistake: str) -> Providers:
 
 
 def _needs(reader: ParameterReader, dependencies: Sequence[object]) -> dict[str, Provider]:
-    """Return the handler's own providers by parameter. The key of one in `dependencies` is its index, as text."""
+    """Return the handler's own providers by parameter.
+
+    A provider in `dependencies` has no parameter, so its key is its index in that list, as text.
+    """
     needs: dict[str, Provider] = {}
     uses = [(str(place), one, one) for place, one in enumerate(dependencies)]
     for name, hint, default in uses + [(one.name, hint, one.default) for one, hint in reader.dependent]:

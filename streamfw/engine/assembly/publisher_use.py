@@ -52,7 +52,11 @@ class PublisherUse:
         return self.sync_publishers[-1]
 
     def bind_all(self) -> None:
-        """Connect each publisher to its broker. Call this last, because each new table may move a name to the store."""
+        """Connect each publisher to its broker.
+
+        Call this after all publishers were added, because a publisher with a table may redirect that table's name from
+        the default broker to the store.
+        """
         for publisher in self.publishers:
             broker = self._services.tables.broker_of(publisher.broker, publisher.name)
             publisher.bind(self._services.paths[broker])
@@ -84,8 +88,9 @@ def unread_warnings(
 ) -> Iterator[str]:
     """Yield warnings about messages that are published on one broker, while their reader may wait on another.
 
-    There are two cases. The app itself subscribes to the name, but only on another broker. Or the handler of a table
-    publishes on the default broker, while another app may still expect those messages in the store.
+    There are two cases. The app itself subscribes to the name, but only on another broker. Or a handler that reads a
+    table in the store publishes on the default broker. Earlier releases published those messages in the store, where
+    another app may still expect them.
 
     A handler that publishes to its own name on another broker gets no warning, because it is a bridge between the two.
     """

@@ -53,7 +53,7 @@ class Selection:
     def checked(self, declared: Declaration) -> Declaration:
         """Return the configured declaration, and report its wrong options.
 
-        A mistake that only the configuration causes is reported with its key there, and not with the handler's line.
+        A mistake that only the configuration causes is reported under the setting's key, not at the handler's line.
         """
         d = self.configured(declared)
         if d.transactional == d.broker:  # A transaction of the subscriber's own broker can also settle the message.

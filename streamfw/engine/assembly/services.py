@@ -39,7 +39,7 @@ class Services(msgspec.Struct, frozen=True, kw_only=True):
     - `running`: those of `declared` that run in this process.
     - `relays`: the handlers of the outbox's relays.
     - `paths`: the publish path of each broker.
-    - `member`: names this process for people; see `Subscription.member`.
+    - `member`: a readable name for this process; see `Subscription.member`.
     """
 
     app: AppDeclaration
@@ -61,7 +61,10 @@ class Services(msgspec.Struct, frozen=True, kw_only=True):
 def make_services(
     given: AppDeclaration, declared: Sequence[Declaration], selection: Selection, findings: Findings
 ) -> Services:
-    """Make the shared parts of an app, and report their mistakes. Each part gets those that it needs as arguments."""
+    """Make the shared parts of an app, and report their mistakes.
+
+    Each part gets the other parts that it needs as arguments.
+    """
     settings = given.settings
     brokers = make_brokers(settings, given.brokers, findings.errors)
     in_middleware = components_among(given.middleware, given.publish_middleware, *(d.middleware for d in declared))
@@ -153,8 +156,9 @@ def _connection_for_publishes(
 ) -> Callable[[str], Connection]:
     """Return the function that gives a publish path its connection, and warn if nothing configures the broker.
 
-    Such a broker is the default one, which then is memory. An app that has other brokers and no subscriber on the
-    default one may never use it. That app is warned at its first publish there, instead of now.
+    Only the default broker can lack a configuration, and it then keeps its messages in memory. An app that has other
+    brokers and no subscriber on the default one may never use it. That app is warned at its first publish there,
+    instead of now.
     """
     if broker in app.origins:
         return app.connection

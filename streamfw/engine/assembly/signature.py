@@ -48,7 +48,7 @@ def compile_call(
     - `place`: where the handler runs. Outside the event loop, `Compiled.call_instead` must be called afterwards.
     - `decoder`: returns the source's own decoder for an annotation, or None to use the codec.
     - `components`: those of the app. They may fill parameters.
-    - `attempts`: the subscriber's limit, which a `LastAttempt` parameter is compared with.
+    - `attempts`: the subscriber's limit of attempts. A `LastAttempt` parameter is True when a message has reached it.
     - `periodic`: the handler is periodic work, so a parameter with ``Depends`` is never taken for the body.
     - `answers`: messages may ask for a reply, so a handler that returns nothing answers with null.
     """
@@ -99,11 +99,14 @@ def compile_call(
 
 
 def _depends_as_body(reader: ParameterReader, tried: ParameterReader) -> ParameterReader | None:
-    """Return `reader` with the body in its only parameter with ``Depends``, or None if the provider is to be called.
+    """Decide whether the handler's only parameter with ``Depends`` takes the body instead of its provider's value.
+
+    If so, give it the body in `reader` and return `reader`. Otherwise return None.
 
     Releases that did not know ``Depends`` passed the body to such a parameter, and their programs must keep working. So
     the parameter still takes the body if its provider cannot be called, does not read the message, or is just the
-    parameter's own class. `tried` has read the same handler together with that provider.
+    parameter's own class. `tried` is a second reader of the same handler, which has also read the provider's
+    parameters.
     """
     parameter, hint = reader.dependent[0]
     is_own_class = dependency_in(hint, parameter.default).dependency in (None, unmarked(hint)[0])
@@ -118,7 +121,7 @@ def _depends_as_body(reader: ParameterReader, tried: ParameterReader) -> Paramet
 
 
 def returned(handler: Callable[..., Any]) -> tuple[Any, ...]:
-    """Return the types other than outcomes that a handler's annotation lets it return. Without one, that is `Any`."""
+    """Return the types in a handler's return annotation, except outcomes. A missing annotation counts as `Any`."""
     try:
         returns = typing.get_type_hints(function_of(handler), include_extras=True).get("return", Any)
     except Exception:  # The reader of the parameters reports annotations that cannot be evaluated.

@@ -16,7 +16,7 @@ class SubscriptionDraft:
     """The one `subscription` of a subscriber, while its transaction and its limits are being decided.
 
     A broker derives its capabilities from a subscription. Those capabilities in turn decide where the transaction runs
-    and who keeps the limits. So the subscription begins with the declared options, and each decision amends it.
+    and how the limits are enforced. So the subscription begins with the declared options, and each decision amends it.
     """
 
     def __init__(self, d: Declaration, services: Services) -> None:

@@ -40,5 +40,5 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def may_be_away(self) -> bool:
-        """Whether a store takes all messages for the broker, so that the app can start while the broker is away."""
+        """Whether a store takes all messages for the broker, so the app can start while the broker is unreachable."""
         return self.tracked or (self.outbox is not None and self.outbox.always)

@@ -17,7 +17,10 @@ from .targets import AwaitedConnection, Targets
 __all__ = ["EndDiscarded", "Forwarder"]
 
 EndDiscarded: TypeAlias = Callable[[Outgoing, Placed], Awaitable[None]]
-"""A function that does what `Sender.forwarded` does."""
+"""Cancels the job whose unique message the broker has discarded when a message was forwarded.
+
+See `Sender.forwarded`.
+"""
 
 
 class Forwarder:

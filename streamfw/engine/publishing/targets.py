@@ -51,8 +51,9 @@ class Targets:
         """Return the first of these targets that applies to the message:
 
         1. the caller's transaction, given with ``using=``;
-        2. the handler's transaction, if it is one of this broker;
-        3. the outbox, within the handler's transaction if that is one of the outbox's database;
+        2. the handler's transaction, if it runs on this broker;
+        3. the outbox, if the handler's transaction runs in the outbox's database, if the message must wait in the
+           store, or if the outbox takes all messages;
         4. the connection to the broker.
         """
         if message.using is not None:
@@ -95,8 +96,11 @@ class Targets:
             return None
 
     async def connected(self, wait: bool = True) -> Connection:
-        """Return the connection to the broker. Raises `BrokerUnavailable` if the broker has been away since the app
-        started. With `wait`, such a broker first gets some time to arrive."""
+        """Return the connection to the broker.
+
+        Raises `BrokerUnavailable` if the broker has been unreachable since the app started. With `wait`, first wait a
+        limited time for such a broker to be connected.
+        """
         if wait and self._reachability.arrival is not None:
             await self._reachability.arrival.wait()
         connection = self.connection(self._destination.broker)

@@ -32,8 +32,9 @@ class Control:
 
     One object implements both, because a source identifies its pump to `Solo` by passing `Subscription.pump`.
 
-    Two attributes keep facts for the diagnosis. `source_crowded` is the last argument of `crowded`. `waits_for_share`
-    tells that the source has deferred its last claim, because this process has used its share of a limit.
+    Two attributes keep facts for the diagnosis. `source_crowded` is the reason that the source gave in its latest call
+    of `crowded`. `waits_for_share` tells that the source has deferred its last claim, because this process has used its
+    share of a limit.
     """
 
     def __init__(
@@ -144,4 +145,6 @@ class Control:
             async with asyncio.timeout(COMMIT):
                 await self._life.source.commit_finished()
         except (BrokerError, TimeoutError):
-            pass  # The source reports its own outage. The pump that waits in `Solo.enter` may use another broker.
+            # The source reports its own outage. The error must not reach the pump that waits in `Solo.enter`, which may
+            # use another broker.
+            pass

@@ -76,7 +76,8 @@ class Examiner:
         lanes = self._flow.lanes
         if not (self._control.source_crowded or self._room.is_crowded) or (largest := lanes.largest_wait()) is None:
             return None
-        # Be patient if room may come by itself: waits for a limit end, and a source with `on_crowded` stores retries.
+        # Report nothing for the first `CROWDED` seconds if room may become free without help. That is so if the
+        # messages only wait for a limit, or if the source has `on_crowded` and so can store the retries.
         if self._fetcher.seconds_without_fetch() < CROWDED and (self._room.on_crowded is not None or not lanes.retries):
             return None
         first, count = largest

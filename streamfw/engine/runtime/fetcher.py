@@ -17,7 +17,7 @@ from .surplus import Surplus
 __all__ = ["Fetcher"]
 
 TICK = 1.0  # seconds between two adaptations of the prefetch
-SOON = 0.2  # seconds after a large fetch until slow handlers can be recognised
+SOON = 0.2  # seconds after a large fetch until an extra adaptation, which notices slow handlers early
 
 
 class Fetcher:
@@ -80,7 +80,7 @@ class Fetcher:
             if count > workers:
                 self._look_soon()
             else:
-                # Let the handlers begin first, because another fetch takes as long as many handlers do.
+                # Let the handlers begin before the next fetch, which may take as long as many handler calls.
                 await asyncio.sleep(0)
             some = batch[:: prefetch.step]
             sizes = [len(d.body) if type(d.body) is bytes else getattr(d.body, "nbytes", 1) for d in some]

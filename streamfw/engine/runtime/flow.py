@@ -84,7 +84,10 @@ class Flow:
     # -- reports of the settler
 
     def _may_wait(self, count: int) -> bool:
-        """Return whether `count` settlements may wait for more, because they are few and no worker lacks work."""
+        """Return whether the settler may delay `count` settlements to collect a larger group.
+
+        It may if they are few and no worker lacks work.
+        """
         pool = self.worker_pool
         return count * 4 < self.room.prefetch.size and bool(pool.ready or not pool.has_idle)
 
@@ -197,7 +200,8 @@ class Flow:
                 return False
             caps, limiter = self._plan.capabilities, self._plan.limiter
             if caps.settlement == "grouped" and caps.retry and limiter is not None and limiter.waits_long(delivery):
-                # A long wait in this process would keep open the claim that the delivery shares with others.
+                # The delivery was claimed together with others, and a long wait here would keep that whole claim open.
+                # So the delivery waits in the broker instead.
                 self.settle(delivery, Retry(limiter.send_away(delivery), counted=False))
                 return False
             if not self._life.stopping:

@@ -1,7 +1,8 @@
 """Remembers the retries that wait, so that the diagnosis can name them.
 
 With the retry queues of RabbitMQ and the retry topics of Kafka, a process knows only the retries that it has made
-itself. On RabbitMQ with an order or with delayed messages, it may name a purged retry until that would have been due.
+itself. On RabbitMQ with an order or with delayed messages, the diagnosis may go on naming a retry that was purged,
+until the time at which that retry would have been due.
 """
 
 from __future__ import annotations

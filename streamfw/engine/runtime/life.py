@@ -25,7 +25,9 @@ class Life:
     def __init__(self, failed: Callable[[BaseException], None]) -> None:
         self.phase: Phase = "starting"
         self.error: BaseException | None = None
-        self.stopping = False  # The drain has begun. A failed pump is "stopped" before that.
+        # True once the drain has begun. `phase` cannot tell that, because a failure sets it to "stopped" before the
+        # drain.
+        self.stopping = False
         self.tasks: list[asyncio.Task[None]] = []
         self._failed = failed
 

@@ -161,7 +161,7 @@ class Pump:
         self._life.end()
 
     async def _end_what_holds_back(self, deadline: float) -> None:
-        """Handle the messages of a log that lie before messages that are already settled.
+        """In a log, handle the unfinished messages that come before a message that is already settled.
 
         The stored position cannot pass an unfinished message, so the next process would repeat the settled ones.
         """

@@ -91,7 +91,9 @@ class Room:
             return 0
         plan, lanes = self._plan, self._lanes
         if plan.batch and self.gives_back and self.prefetch.nothing_ahead and self._all_at_work:
-            return 0  # Batches that are not full leave room, but a further message would only be given back.
+            # All workers are busy with slow batches. If those batches are not full, there seems to be room, but a
+            # further message would find no worker and be given back.
+            return 0
         held = lanes.held
         room = 0 if held >= plan.held else self._room_beside(held)
         if not room and lanes.table and self._pool.has_idle and not self._pool.ready:

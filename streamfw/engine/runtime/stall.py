@@ -1,4 +1,7 @@
-"""The evidence that a subscriber or sender is stalled. `stalls` collects the evidence and explains the rule."""
+"""The evidence that a subscriber, or a component that sends stored messages (a *sender*), is stalled.
+
+The module `stalls` collects the evidence and explains the rule.
+"""
 
 from __future__ import annotations
 
@@ -44,8 +47,8 @@ class Stall:
     def note(self, marks: Collection[Hashable], waited: float, any_order: bool = False) -> None:
         """Note which messages are due, `waited` seconds after the previous call. Each mark identifies one message.
 
-        The time counts if a message was due at both calls. With `any_order`, it also counts if a `BACKLOG` was due at
-        both calls, even of different messages.
+        `waited` is added to `seconds` if the same message was due at both calls. With `any_order`, it is also added if
+        at least `BACKLOG` messages were due at both calls, even if they were different messages.
         """
         backlog = any_order and len(marks) >= BACKLOG
         if same := self._marks.intersection(marks):

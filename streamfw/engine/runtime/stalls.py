@@ -8,7 +8,8 @@ Theory of operation
 
     A health probe restarts a stalled process, so any doubt resets the measurement. An error or a late answer is such a
     doubt. So are due messages that differ from those of the last look, because then some process is taking them. The
-    exception is a lasting backlog without an order, of which a working process would get its part.
+    exception is a lasting backlog of a subscriber without an order, because every working process would get some of
+    those messages.
 
     The measurement adds up the planned pauses between looks instead of reading a clock. So a process that was suspended
     for an hour does not count as stalled.
@@ -16,13 +17,14 @@ Theory of operation
 Because any doubt counts as healthy, these stalls go unnoticed:
 
 - The broker does not answer the question for due messages. The subscriber's state is then usually ``away``.
-- Another process takes each message soon. Without an order, a lasting backlog of 20 counts all the same on a database
-  or Redis.
+- Another process takes each message soon. On a database or Redis, the stall is still noticed if the subscriber has no
+  order and at least 20 messages are due at every look.
 - A RabbitMQ queue sends nothing while this process has unsettled messages, or while an ordered queue has several
   consumers.
 - The source belongs to a broker package that does not implement `Source.due_messages`.
 
-If a source polls rarely, its timeout is at least 2.6 times as long as its poll.
+If a source polls rarely, the timeout is raised to twice its `Source.longest_poll`. For a source that claims rows, that
+is 2.6 times its poll interval.
 """
 
 from __future__ import annotations
