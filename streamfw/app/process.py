@@ -3,8 +3,9 @@
     SIGTERM, SIGINT    drain; a second one ends at once, with exit code 130
     SIGHUP             drain; repeated ones are ignored, because a closing terminal may send two
 
-If SIGHUP is ignored when the app starts (nohup), it stays ignored. A supervised app drains when its supervisor requests
-it or ends, and on any number of SIGTERM or SIGINT. The supervisor handles SIGHUP.
+If SIGHUP is ignored when the app starts (nohup), it stays ignored. A supervised app drains when its supervisor asks for
+that, when the supervisor ends, or on SIGTERM or SIGINT. A second signal does not end a supervised app at once. The
+supervisor handles SIGHUP.
 """
 
 from __future__ import annotations
@@ -50,11 +51,14 @@ class RunnableApp(ServedApp, Protocol):
 
 
 class Tie(Protocol):
-    """The link between a process and its supervisor. With it, any number of signals is one request to drain. A service
-    manager may signal all processes of a service at once, and only the supervisor ends this one harder."""
+    """The link between a process and its supervisor.
+
+    A process with this link treats any number of signals as one request to drain, because a service manager may signal
+    all processes of a service at once. Only the supervisor may end the process by force.
+    """
 
     def attach(self, loop: asyncio.AbstractEventLoop, stop: Callable[[str], None]) -> None:
-        """The event loop runs. Call `stop` in any thread, with the reason, to request a drain."""
+        """Called when the event loop runs. To request a drain, call `stop` with the reason, from any thread."""
 
     def started(self) -> None:
         """The app runs."""
@@ -134,8 +138,11 @@ def _run(main: Coroutine[Any, Any, int], uvloop: bool) -> int:
 
 
 def _note(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Log errors that no task awaits. uvloop also reports failed look-ups that were cancelled. These are ignored,
-    because the caller reports them."""
+    """Log errors that no task awaits.
+
+    uvloop also reports a DNS look-up that fails after it was cancelled. That error is ignored here, because the code
+    that tried to connect reports its own failure.
+    """
     if not isinstance(context.get("exception"), socket.gaierror):
         loop.default_exception_handler(context)
 

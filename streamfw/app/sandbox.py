@@ -1,9 +1,9 @@
-"""The seam through which tests keep apps away from real data. `streamfw.testing` fills it.
+"""The seam through which tests keep apps away from real data. `streamfw.testing` implements `Sandbox`.
 
-Inside a test app under Django's tests, every app publishes to the test app's broker in the same database or server, or
-else to the broker of the same name. A test app replaces the servers that its own app names, and a `SyncTestApp` also
-those with the same broker name. The records of jobs stay readable after the test app has ended, except with
-``live=True``.
+While a test app runs under Django's tests, the publishes of every app go to the test app's brokers. A message goes to
+the broker that stands for the same database or server, or else to the broker with the same name. A test app replaces
+only the servers that its own app names. A `SyncTestApp` also replaces another app's server if both apps give their
+brokers the same name. The records of jobs stay readable after the test app has ended, except with ``live=True``.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Sandbox(Protocol):
         publish is a part of the caller's transaction."""
 
     def copy_for(self, app: A, publishes_only: bool) -> A | None:
-        """Return a running copy of `app` that takes its blocking calls, or None if `app` takes them itself.
+        """Return a running copy of `app` on which blocking calls are made instead, or None to make them on `app`.
         `publishes_only` says that the caller would not start the subscribers of `app`."""
 
     async def before_run(self, app: object) -> None:

@@ -19,7 +19,10 @@ class Followable(Contract):
 
     @abstractmethod
     def follow(self, following: bool) -> None:
-        """Tell the source whether other processes handle its messages. If so, it may fetch them a moment later."""
+        """Tell the source whether other processes handle its messages.
+
+        If they do, the source may delay its fetches for a moment.
+        """
 
     @abstractmethod
     def waiting_from(self, message: Message) -> Iterable[Message]:

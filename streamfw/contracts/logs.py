@@ -95,8 +95,9 @@ class Unreadable(BrokerUnavailable):
 
 
 class SharedDelivery(LeasedDelivery, gc=False, kw_only=True):
-    """A record of a log. `id` is its address. The log must also set `may_ask` if the record may have the header
-    `ONLY_FOR`. `first_claimed` is in seconds since 1970.
+    """A record of a log. `id` is its address. The log must set `may_ask` not only for a possible reply address, but
+    also if the record may have the header `ONLY_FOR`. Readers look for that header only if `may_ask` is set.
+    `first_claimed` is in seconds since 1970.
     """
 
     id: int
@@ -152,8 +153,10 @@ class Survey(msgspec.Struct):
     - `bounds`: the first address and the end of each partition.
     - `scans`: the next records of the partitions that have some.
     - `due`: seconds until the log grows without a notification.
-    - `restart`: a new epoch and addresses to continue at, for a new group or a log that has lost records.
-    - `problem`: a reason to fail health, although other partitions can be read.
+    - `restart`: a new epoch, and the addresses at which to continue. It is set if the group is new, or if the log has
+      lost records.
+    - `problem`: why a partition cannot be read. It makes the subscriber unhealthy, even if other partitions are
+      readable.
     """
 
     bounds: list[tuple[int, int]]
@@ -206,14 +209,17 @@ class ReadableLog(ABC):
         return epoch == self.epoch
 
     async def stored_after(self, moment: float) -> list[int]:
-        """Return the first address of each partition that was stored after a time of the journal's clock, or its end.
-        Return an empty list if the log and the journal have different clocks."""
+        """Return, for each partition, the address of the first record that was stored after `moment`.
+
+        For a partition without such a record, return its end. `moment` is a time of the journal's clock. Return an
+        empty list if the log and the journal have different clocks.
+        """
         return []
 
     async def positions_of(self, group: str, at: int) -> dict[str, Collection[Progress]]:
         """Return the positions that the broker itself has stored for a group. Leave out those that the group's journal
-        already included at the time `at`. Each key is a description of its position. Raises `BrokerRefused` if a
-        journal cannot continue from such a position."""
+        already included at the time `at`. Each key is a text that tells where its position comes from. Raises
+        `BrokerRefused` if a journal cannot continue from such a position."""
         return {}
 
     async def report(  # noqa: B027 - for a broker that does not see the journals
@@ -223,10 +229,10 @@ class ReadableLog(ABC):
         number of `readers` for the next `seconds`."""
 
     def cache_for(self, unfinished: Callable[[], set[int]]) -> None:  # noqa: B027 - most logs have no cache
-        """Take a function that returns the addresses that may still be read."""
+        """Tell the log which records are worth caching: `unfinished` returns the addresses that may still be read."""
 
     def forget(self) -> None:  # noqa: B027 - most logs have no cache
-        """Drop cached records, because the group was moved and the log may be another one."""
+        """Drop cached records. After a seek or a reload of the journal, an address may belong to another record."""
 
     async def pending(self) -> tuple[int, int, float]:
         """Count the ready and the delayed messages that have no address yet. Also return the age of the oldest."""
@@ -242,4 +248,7 @@ class Logs(Contract):
 
     @abstractmethod
     async def open_log(self, log: object, subscription: Subscription | None = None) -> ReadableLog:
-        """Open the log that one of this broker's source objects names. With a subscription, create what it needs."""
+        """Open the log that one of this broker's source objects names.
+
+        If `subscription` is given, also create what that subscription needs.
+        """

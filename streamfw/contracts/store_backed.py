@@ -15,12 +15,12 @@ __all__ = ["StoreBackedSource"]
 class StoreBackedSource(Contract):
     """A source object whose group keeps its state in a store, including the messages that wait for a retry.
 
-    The store may be another broker than the one that has the messages. So the build of an app introduces the source
-    object to the app's brokers, and puts the result into `Subscription.source`.
+    The store may be another broker than the one that has the messages. So the build of an app passes the app's brokers
+    to `for_app`, and puts the copy that this method returns into `Subscription.source`.
     """
 
     state_name: ClassVar[str]
-    """The word for that state, by which ``streamfw check`` lists what the app's store supplies."""
+    """A word for the group's state. ``streamfw check`` shows it in the list of what the app's store supplies."""
     store: str | None
     """The name of the broker that keeps the state. None stands for the broker that has the messages."""
 

@@ -1,4 +1,7 @@
-"""Answers a handler that returns work without awaiting it. The message would be acknowledged, and the work be lost."""
+"""Detects a handler that returns work without awaiting it.
+
+Otherwise its message would be acknowledged, although the work never runs.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ __all__ = ["ACCEPTED", "check_awaited"]
 
 logger = logging.getLogger("streamfw.handler")
 ACCEPTED: Final[set[type]] = set()
-"""The awaitable types that `check_awaited` has let pass. A caller saves the call for these."""
+"""The awaitable types that `check_awaited` has let pass. Callers may skip the check for a result of such a type."""
 
 
 def check_awaited(result: object) -> None:

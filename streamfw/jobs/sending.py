@@ -30,8 +30,9 @@ from .path import JobPath
 
 __all__ = ["WAIT", "Sender", "add_all", "cancel_discarded", "in_groups"]
 
-WAIT: Final = 30 * 86400.0  # seconds beyond `keep` for which an unchanged open record expects its message
-_ROWS, _BYTES = 5000, 2 * 1024 * 1024  # of one write
+# The record of an unfinished job stays this many seconds longer than `keep`, because its message may still come.
+WAIT: Final = 30 * 86400.0
+_ROWS, _BYTES = 5000, 2 * 1024 * 1024  # the limits for one write of records
 
 
 async def add_all(records: Records, rows: Sequence[Record]) -> None:
@@ -61,7 +62,10 @@ async def _cancel_replaced(records: Records, message: Outgoing) -> None:
 
 
 async def _must_replace(records: Records, message: Outgoing, placed: Placed) -> bool:
-    """Return whether a message was discarded for a cancelled job. If so, turn it into an unsent replacement."""
+    """Return whether the broker has discarded `message` in favour of the message of a cancelled job.
+
+    If so, prepare `message` to be sent again, this time to replace that other message.
+    """
     unique = message.unique
     if unique is None or unique.if_waiting == "replace" or not await records.is_cancelled(key_of(placed.message_id)):
         return False
@@ -70,7 +74,10 @@ async def _must_replace(records: Records, message: Outgoing, placed: Placed) -> 
 
 
 async def cancel_discarded(store: Callable[[], Connection], message: Outgoing, placed: Placed) -> None:
-    """Cancel the jobs whose unique messages the broker has discarded behind a relay. It needs no `Jobs`."""
+    """Cancel the jobs whose unique messages the broker has discarded when a relay forwarded `message`.
+
+    This also works in an app without `Jobs`.
+    """
     if placed.how == "new" or (placed.how == "kept" and placed.message_id == message.message_id):
         return
     records = JobStore.of(store()).jobs()
@@ -81,7 +88,8 @@ async def cancel_discarded(store: Callable[[], Connection], message: Outgoing, p
             if not await _must_replace(records, message, placed):
                 await records.cancel(record.key)
         elif message.unique is not None and message.message_id in message.unique.replaced:
-            # The relay repeats the message, and the first answer is lost. Most likely it named the job before.
+            # The message has replaced itself, so the relay has sent it twice. The lost first answer named the replaced
+            # job, which is most likely the previous job with this unique key.
             await records.cancel(record.tag, but=record.key)
         await _cancel_replaced(records, message)
 
@@ -147,12 +155,16 @@ class Sender:
         return records.detailed() if self.detailed else records
 
     def of_caller(self, using: object) -> Records | None:
-        """Return the records in the transaction of ``using=``. None if it is that of a handler, on another broker."""
+        """Return the records in the transaction of ``using=``.
+
+        Return None if that transaction belongs to a handler and runs on another broker than the store.
+        """
         path = self.paths[self.store]
         return self.joined(path, path.caller_transaction(using))
 
     def joined(self, path: JobPath | None = None, using: UnitOfWork | None = None) -> Records | None:
-        """Return the records in the caller's transaction, or in the handler's if it is one of the store."""
+        """Return the records in the caller's transaction, or else in the handler's transaction if that runs in the
+        store. Return None if there is no such transaction."""
         if path is None or using is None:
             unit = CURRENT_UNIT.get(None)
             ours = unit is not None and unit.belongs_to(self.connection)
@@ -193,7 +205,7 @@ class Sender:
         return self.first_record(message, tag, self.keep_open + message.delay)
 
     def first_record(self, message: Outgoing, tag: str | None, keep: float | None) -> Record:
-        """Like `waiting`, with any tag and time."""
+        """Return the first record of a message, like `waiting`, but with the given `tag` and `keep`."""
         record = Record(key_of(message.message_id), message.name, "waiting", tag=tag, keep=keep)
         if self.detailed:
             record.history, record.input = NO_RUNS, bytes(message.body)
@@ -259,7 +271,8 @@ class Sender:
         if placed.how != "kept" or placed.message_id == message.message_id:
             await cancel_discarded(lambda: self.connection, message, placed)
         elif not await _must_replace(self.ledger.records, message, placed):
-            await self._end(message.name, message.message_id)  # which also knows `keep`
+            # Unlike `cancel_discarded`, this lets the record expire after `keep`.
+            await self._end(message.name, message.message_id)
 
     async def removed(self, path: JobPath, name: str, message_id: str | None, unique_key: str | None) -> None:
         """Cancel the job of a message that `App.cancel` has removed."""
@@ -270,7 +283,10 @@ class Sender:
                 break
 
     async def _end(self, name: str, message_id: str) -> None:
-        """Cancel the job of a message that will never come, and so cannot shorten the time of its record."""
+        """Cancel the job of a message that will never be delivered, and let its record expire after `keep`.
+
+        For other cancelled jobs, the arrival of the message shortens the record's life.
+        """
         key = key_of(message_id)
         if all(one.name == name for one in await self.ledger.records.read([key])) and await self._cancel(message_id):
             await self.ledger.records.put([Record(key, name, "cancelled", value=GONE, keep=self.keep)])

@@ -2,7 +2,8 @@
 
 Theory of operation
     Nothing is prepared per message. When a record is made, the context tells which worker the code runs for, and the
-    worker's slot tells which message that worker has now. A child process gets both facts with each job.
+    worker's `Slot` tells which message that worker has now. A child process gets the subscriber and the message ids
+    with each handler call.
 
     A task that a handler starts inherits the context, and may outlive the handler. The slot then shows a later message.
     So the records of such a task get a message id only while something awaits the task.

@@ -1,7 +1,8 @@
 """Runs Django's ``atomic()`` block, and its ``on_commit`` hooks, as the transaction of a message.
 
 Django has one connection per thread, but the transaction of a message passes through several threads. So the
-transaction has a connection of its own, which replaces a thread's connection while that thread works for it.
+transaction has a connection of its own, which replaces a thread's connection while that thread runs a part of the
+transaction.
 """
 
 from __future__ import annotations

@@ -28,8 +28,11 @@ class OutboxSlots(Contract):
 
     @abstractmethod
     def slot_source(self, name: str, group: str, options: Mapping[str, object]) -> object:
-        """Like `OutboxSources.emitted_source`. `Emitting.emit` then checks this slot. Also called in an app that only
-        publishes."""
+        """Like `OutboxSources.emitted_source`.
+
+        The broker also notes the source's slot, so that `Emitting.emit` can check it. For that reason, an app that only
+        publishes calls this method too.
+        """
 
     @abstractmethod
     def slot_mistakes(self, options: Mapping[str, object]) -> Iterable[str]:

@@ -15,7 +15,7 @@ IN_CHILD = False
 HANDLERS: list[object] = []
 """The handlers that this child process runs."""
 WORK: tuple[str, list[str]] | None = None
-"""The subscriber and the message ids of the job that this child process runs now."""
+"""The subscriber and the message ids of the handler call that this child process runs now."""
 PARENT: Callable[..., Any] | None = None
 """Calls the parent process. It is None outside of a child, and while a child still imports its handlers.
 

@@ -9,7 +9,10 @@ __all__ = ["near"]
 
 
 def near(word: str, words: Iterable[str]) -> str:
-    """Return ``; did you mean "x"?`` for the closest of `words`, or a list of all."""
+    """Return ``; did you mean "x"?`` for the closest of `words`.
+
+    If none is close, return a text that lists them all.
+    """
     words = list(words)
     close = difflib.get_close_matches(word, words, n=1)
     if close:

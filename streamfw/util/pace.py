@@ -9,8 +9,10 @@ from typing import Final
 
 __all__ = ["IDLE", "LONGEST", "Pace"]
 
-IDLE: Final = 90.0  # seconds; a browser lets a hidden tab ask only once per minute
-LONGEST: Final = 600.0  # seconds of rest; an outage makes a measurement slow too, and alerts need recent values
+# Values count as wanted for this many seconds after a read. A browser lets a hidden tab ask only once a minute.
+IDLE: Final = 90.0
+# The longest rest, in seconds. An outage also makes a measurement slow, and alerts need recent values after it.
+LONGEST: Final = 600.0
 
 
 class Pace:

@@ -93,7 +93,11 @@ class TableQueues(ABC):
 
     @abstractmethod
     def remove(self, subscription: Subscription, reader: Reader, removal: Removal) -> AsyncIterator[Portion]:
-        """End rows as the subscriber would end them. The source of the subscription is its table."""
+        """Remove messages as `Discarding.remove` describes.
+
+        Each row is deleted or marked in the way in which the subscriber would finish it. `subscription.source` is the
+        reader's table.
+        """
 
     @abstractmethod
     def dead_rows(self, reader: Reader) -> DeadLetters:
@@ -109,7 +113,7 @@ class TableQueues(ABC):
 
 
 class DatabaseAdministration(Administration, Retrying, Discarding):
-    """Leads each command to the table that has the messages. `available` wakes the subscribers of a name."""
+    """Routes each command to the table that has the messages. `available` wakes the subscribers of a name."""
 
     def __init__(
         self, routes: TableRoutes, standard: StandardQueues, tables: TableQueues, available: Callable[[str], None]

@@ -86,7 +86,7 @@ async def check_format(session: Session) -> int:
 
 
 def name_mistakes(queues: Queues, subscription: Subscription) -> Iterator[str]:
-    """Yield the names of a subscription that the tables cannot store."""
+    """Yield a mistake for each name in a subscription that the tables cannot store."""
     if not subscription.group:
         yield "a group needs a name"
     names = subscription.name, subscription.group, subscription.dead_letter or ""
@@ -109,7 +109,8 @@ class SqlConnection(
     DatabaseGroups,
     Connection,
 ):
-    """A back end adds `begin`, which creates the tables, and `layout_of`. `lease` and `poll` are seconds."""
+    """The base of the connections of brokers on plain SQL. A back end adds two methods: `layout_of`, and `begin`, which
+    creates the tables. `lease` and `poll` are seconds."""
 
     def __init__(self, database: Database, inserts: Inserts, lease: float, poll: float, max_body: int) -> None:
         self.database, self._lease, self._poll = database, lease, poll
@@ -134,9 +135,9 @@ class SqlConnection(
         """Read and check a table of the service. Raises `BrokerRefused`, which names what is wrong."""
 
     def new_source(self, subscription: Subscription, rows: SqlRows, lease: float) -> RowSource:
-        """Return a source in the subscription's form."""
+        """Return a source that claims rows by lease. A back end with other forms of claims overrides this method."""
         poll = self._poll
-        if isinstance(rows, StandardRows):  # the lookout polls for it
+        if isinstance(rows, StandardRows):  # `lookout` polls for all of these sources, so their own poll can be rare
             poll = max(poll, OWN_POLL)
         return LeaseSource(self, self.database, self.standard, subscription, rows, lease, poll)
 
@@ -185,7 +186,8 @@ class SqlConnection(
             keyed = subscription.permits is not None and subscription.permits.by_key and not subscription.ordered_by
             rows = (KeyedRows if keyed else StandardRows)(self.database, self.standard, layout, subscription, lease)
         if self._noting is None:
-            with suppress(BrokerError):  # for programs that never run for a minute
+            # A program that ends within a minute never reaches the periodic sweep in `_note_readers`.
+            with suppress(BrokerError):
                 await sweep(self.database, pages=20)
         self.check_open()
         source = self.new_source(subscription, rows, lease)
@@ -208,7 +210,7 @@ class SqlConnection(
     async def _note_readers(self) -> None:
         while True:
             await asyncio.sleep(_NOTE_READERS)
-            with suppress(BrokerError):  # the sources report it
+            with suppress(BrokerError):  # the sources report an outage themselves
                 for source in [one for one in self.sources if one in self._readers]:
                     await self._keep_registered(source)
                 consumers = sorted([rows.consumer for rows in self._readers.values()])
@@ -216,7 +218,10 @@ class SqlConnection(
                 await sweep(self.database)
 
     async def _keep_registered(self, source: RowSource) -> None:
-        """Register a group again that was removed while it runs. Otherwise it would get nothing, for ever."""
+        """Register a group again if it was removed while its subscriber runs.
+
+        Otherwise the subscriber would never get another message.
+        """
         subscription = source.subscription
         groups = await self.database.read(partial(self.standard.groups, name=subscription.name, create=False))
         if (rows := self._readers.get(source)) is not None and groups.get(subscription.group) != rows.consumer:
@@ -247,7 +252,9 @@ class SqlConnection(
         """See `Connection.publish`. An accepted message is committed. Concurrent calls share a transaction."""
         self.check_open()
         for one in messages if self.database.dialect.lock else ():
-            if one.unique is not None:  # an open transaction may have its key, and others must not wait for that
+            if one.unique is not None:
+                # An open transaction may have locked this unique key. So these messages are stored one by one, outside
+                # the shared transaction, and other publishers need not wait for the lock.
                 return [(await self._stored([each], each.unique))[0] for each in messages]
         return await self._publish(messages)
 

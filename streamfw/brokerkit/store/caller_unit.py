@@ -18,7 +18,10 @@ Committed: TypeAlias = Callable[[Transactions], Awaitable[set[str]]]
 
 
 class ComingJob(NamedTuple):
-    """A message of a job with details, before publish middleware. `record_of` makes its first record."""
+    """A job's message that has not passed the publish middleware yet. It is used only if records keep input and runs.
+
+    `record_of` makes the job's first record.
+    """
 
     message: Outgoing
     record_of: Callable[[Outgoing], Record]

@@ -197,8 +197,8 @@ def may_trust(connections: int, among_several: bool) -> bool:
     """Return whether a caller's connection may be used although the broker is unreachable, and so cannot confirm that
     the connection leads to its database.
 
-    That is allowed only if no choice depends on the answer: the caller has just one of these `connections`, and the app
-    has no other broker that the connection could belong to (`among_several`).
+    That is allowed only if no choice depends on the answer: the caller has just one connection (`connections` is 1),
+    and the app has no other broker that the connection could belong to (`among_several` is False).
     """
     return connections == 1 and not among_several
 

@@ -31,7 +31,8 @@ class Journal(ABC):
     """The numbered rows of one group, opened for one reader.
 
     A reader names the last row that it has applied by its number (`seen`) and its time (`stamp`). That row may have
-    been deleted after a snapshot, or lost in a crash of the store. A method then writes nothing and returns None.
+    been deleted after a snapshot, or lost in a crash of the store. `exchange` and `save` then write nothing and return
+    None.
 
     `poll` is the number of seconds that an idle reader waits before it looks for new rows again.
     """

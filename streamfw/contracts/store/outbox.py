@@ -13,10 +13,13 @@ __all__ = ["Emitting", "OutboxSources"]
 
 
 class OutboxSources(Contract):
-    """For a broker: the sources of a relay. Without it, the relay subscribes to plain names."""
+    """For a broker: the sources of a relay. On a broker without this contract, the relay subscribes to plain names."""
 
     def ordered_source(self, name: str) -> str | object:
-        """Return what to subscribe to for messages of `name` in order by key, if a plain name may not keep it."""
+        """Return the source that delivers the messages of `name` in order by key.
+
+        Override this method if a subscription to the plain name may not keep that order.
+        """
         return name
 
     def emitted_source(self, name: str) -> str | object:
@@ -26,8 +29,14 @@ class OutboxSources(Contract):
 
 
 class Emitting(Contract):
-    """For a connection whose log can hold messages without a queue. Without it, they are published."""
+    """For a connection whose log can hold messages without a queue.
+
+    On a connection without this contract, such messages are published to a queue as usual.
+    """
 
     @abstractmethod
     async def emit(self, messages: Sequence[Outgoing], group: str) -> Sequence[PublishError | None]:
-        """Like `Connection.publish`, for one group, which subscribes to `OutboxSources.emitted_source`."""
+        """Write messages into the log, and answer as `Connection.publish` does.
+
+        Only `group` gets them, by subscribing to `OutboxSources.emitted_source`.
+        """
