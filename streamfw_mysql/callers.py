@@ -90,7 +90,8 @@ class CallerTransaction(SqlCallerUnit):
         if identity not in self._accepted and not await self._is_ours(session, identity):
             return ELSEWHERE
         if autocommit and needs_transaction():
-            # An error may have ended the transaction. An error's answer has no status, so this statement fetches one.
+            # An earlier error may have ended the transaction. The server sends no status flags with an error, so this
+            # empty statement refreshes the driver's `server_status`.
             await session.flush("do 0")
             if not getattr(driver, "server_status", 0) & 1:
                 raise no_transaction()

@@ -50,7 +50,7 @@ class HandlerSessions:
         server's error."""
         link, name = await pool.take(), f"'streamfw {random.getrandbits(64)}'"
         try:
-            with suppress(BrokerRefused):  # the setting needs the right session_variables_admin
+            with suppress(BrokerRefused):  # the setting needs the privilege SESSION_VARIABLES_ADMIN
                 await link.run(f"set autocommit = 1 {_TEMPORARY_TABLES}")
                 self.setup = f"set autocommit = 0 {_TEMPORARY_TABLES}"
             await link.run(f"xa start {name}; xa end {name}; xa rollback {name}")

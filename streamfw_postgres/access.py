@@ -31,7 +31,8 @@ class Access:
 
     - `check_open` raises `BrokerClosed` after the connection was closed.
     - `publishing` is the role that publishes, and `patient` is the role for commands and other slow work.
-    - `purpose` is None, unless the app has no handlers and therefore uses few sessions.
+    - `purpose` says what the connection is for in an app without handlers, which uses few sessions. In other apps it is
+      None.
     """
 
     def __init__(self, database: Database, settings: Settings, check_open: Callable[[], None]) -> None:
@@ -64,7 +65,9 @@ class Access:
         session: dict[str, str] | None = None,
         database: Database | None = None,
     ) -> DedicatedConnection:
-        """Return a new role that keeps its server process. Behind a pooler, such a role needs `direct_url`.
+        """Return a new role whose statements all run in the same server process.
+
+        Behind a pooler, that needs `direct_url`.
 
         `session` has the settings of the session. `database` names another server than the primary.
         """

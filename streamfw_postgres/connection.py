@@ -109,7 +109,8 @@ class PostgresConnection(SqlStore, Transactions, Emitting, FewConnections, Datab
     members. It forwards all other calls to those members, and so also offers the contracts of its features.
 
     Publishing, listening and the renewal of leases have a session each. All other statements share a few sessions, and
-    transactional handlers use `pool`. `Host` and `Publishing` describe what sources and transactions use.
+    transactional handlers use `pool`. The protocols `Host` and `Publishing` describe the parts of the connection that
+    sources and transactions use.
     """
 
     parts: ClassVar[frozenset[Part]] = frozenset({TABLE_WAKES}).union(*(feature.parts for feature in _FEATURES))
@@ -202,7 +203,8 @@ class PostgresConnection(SqlStore, Transactions, Emitting, FewConnections, Datab
         warnings = [] if self.pooled else await room_warnings(role, subscriptions, self.settings, purpose is not None)
         if purpose == "twin" and not role.busy:
             role.terminate()  # it connects again when it is used
-        # An app that runs none of these subscribers may only have the right to publish.
+        # If all these subscribers read from other brokers, the following steps are skipped, because the database user
+        # may only be allowed to publish.
         if any(not one.elsewhere for one in subscriptions):
             await role.fetch(self.statements.orphans)
             await connect_or_release(self._access, self.upkeep.role, self._table_pools)

@@ -96,7 +96,8 @@ class QueueSources:
         """Return a source that has begun. Raises `BrokerError`."""
         self.check(subscription)
         source: QueueSource | RowSource
-        # Lines use advisory locks, which belong to the whole database. So a line's name includes schema and table.
+        # Idle processes form a `Line`, in which only the first answers wake-ups. Lines use advisory locks, which belong
+        # to the whole database, so a line's name includes the schema and the table.
         line_scope = self._waking.channel
         if isinstance(subscription.source, QueueTable):
             source = await self._own_tables.source(subscription, subscription.source)
@@ -112,7 +113,8 @@ class QueueSources:
             raise
         for address in _addresses(subscription):
             self._waking.wakes.add(address, source)
-        # With an order or a limit, another process may be unable to take a message. Such a source joins no line.
+        # With an order or a limit, the first process of a line may be unable to take a message that this process could
+        # take. So such a source joins no line.
         if subscription.ordered_by is None and subscription.permits is None:
             self._waking.line.add(source, line_scope)
         self._waking.listen()

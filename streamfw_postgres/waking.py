@@ -24,7 +24,8 @@ class Waking:
     - `wakes` has the sources of this process, by the names that they wait for.
     - `line` lets idle processes take turns at listening, so that a notification does not wake them all.
     - `poller` finds the messages for which no notification arrives.
-    - `channel` is the channel of the schema. `address` names a further channel that only this connection listens to.
+    - `channel` is the channel of the schema. `address` is the number in the name of a further channel, to which only
+      this connection listens.
     """
 
     def __init__(self, access: Access) -> None:

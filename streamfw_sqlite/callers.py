@@ -113,7 +113,9 @@ class CallerTransaction(SqlCallerUnit):
         """Write, after creating the tables that are missing. They can be missing because the app has never run."""
 
         async def work(session: Session) -> T:
-            try:  # a write comes first: SQLite does not wait for the lock in a transaction that has read
+            try:
+                # Take the write lock before any read. Once a transaction has read, SQLite fails instead of waiting for
+                # that lock.
                 await session.run(_TAKE_LOCK)
             except sqlite3.OperationalError as error:
                 if not str(error).startswith("no such table"):

@@ -1,4 +1,4 @@
-"""The administration of a Postgres broker, which has log tables beside the queues that every database has.
+"""The administration of a Postgres broker, which has log tables in addition to the queues of all database brokers.
 
 A name may be a log, and each of its groups either shares a reader of that log or has a queue. `PostgresAdministration`
 answers for the shared groups, and leaves all queues to the core's `DatabaseAdministration`.
@@ -39,12 +39,15 @@ from .commands import PostgresStandardQueues, PostgresTableQueues
 
 __all__ = ["PostgresAdministration"]
 
-# If a shared group and a queue have the same name and group, commands show and accept the former with this suffix.
+# If a shared group and a queue have the same name and group, commands add this suffix to the shared group's name.
 _BESIDE_QUEUE: Final = " (log)"
 
 
 class PostgresAdministration(Feature, Administration, Retrying, Discarding):
-    """`publish` is that of the connection. A removal uses it to turn a message of a log into a dead letter."""
+    """Runs the commands for logs and queues.
+
+    `publish` is the connection's method, with which a removal turns a message of a log into a dead letter.
+    """
 
     def __init__(
         self,
@@ -178,9 +181,13 @@ class PostgresAdministration(Feature, Administration, Retrying, Discarding):
                     yield portion
 
     async def withdraw(self, name: str, group: str) -> int:
-        """See `Administration.withdraw`. A log stays after its last group. Forgetting its intake drops the log."""
+        """See `Administration.withdraw`.
+
+        A log stays after its last group is removed. Removing the group `INTAKE` drops the log.
+        """
         if (table := await self._log_of(name, group)) is None:
-            # A log of this name has the queue's messages too. The mark keeps them from the group if it becomes shared.
+            # A log with this name also has the queue's messages. Note the log's present end, so that the group does not
+            # get those messages again if it later reads the log.
             for beside in await self._logs.logs(name):
                 await mark_forgotten(OpenLog(beside), self._logs, group)
             return await self._queues.withdraw(name, group)

@@ -75,7 +75,11 @@ class PostgresStandardQueues(StandardQueues):
         return StandardRemoval(self._role, self._schema, subscription, removal).portions(group)
 
     def dead_letters(self, name: str) -> DeadLetters:
-        """See `StandardQueues.dead_letters`. With routes, requeueing a letter may write to a table of the service."""
+        """See `StandardQueues.dead_letters`.
+
+        If some names are routed to tables of the service, requeueing a letter may write to such a table, and therefore
+        needs `table_role`.
+        """
         role = self._table_role if self._routes else self._role
         return PostgresDeadLetters(role, self._schema, name, self._available, self._routes)
 

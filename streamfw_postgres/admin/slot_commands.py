@@ -80,7 +80,10 @@ class SlotCommands(Feature, Details):
         return await read_log_groups(self._readers.server(self._role), subscriptions, await self.gaps())
 
     async def details(self, subscriptions: Sequence[Subscription] = ()) -> Sequence[Detail]:
-        """See `Details.details`. The table lists all replication slots, because any slot can fill the server's disk."""
+        """See `Details.details`.
+
+        The result lists all replication slots of the server, because any slot can fill the server's disk.
+        """
         return [slot_detail(await self.slot_listing())]
 
     async def drop_slot(self, name: str, *, on_primary: bool = False) -> None:

@@ -1,9 +1,9 @@
 """Migration 10 of the queues: the age and the delay of a message count from its publish.
 
-``now()`` would be the beginning of the transaction. The column's new default serves every statement that stores a
-message, also those of earlier releases. ``publish`` reads the clock itself, because a procedure or a trigger may call
-the function long after the statement has begun. It reads the clock once: the copies of a message for several groups
-must have the same time, because that is how dead letters are told apart.
+With ``now()``, they would count from the beginning of the transaction. The new default of ``created_at`` applies to
+every statement that stores a message, including the statements of earlier releases. ``publish`` reads the clock itself,
+because a procedure or a trigger may call the function long after the statement has begun. It reads the clock once: the
+copies of a message for several groups must have the same time, because that is how dead letters are told apart.
 """
 
 from typing import Final

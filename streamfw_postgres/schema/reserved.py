@@ -1,11 +1,14 @@
 """The reserved permits of a group; see `streamfw.contracts.limits`.
 
-A process that has some, or waits for one, has a row of ``member`` with `reserved`, beside the row of its source.
-Sources of earlier releases divide the limit with ``share_keys``, and take only the permits that no row has. While one
-of them runs, all sources agree on who stands by.
+A process that holds permits, or waits for one, has a row in the table ``member`` whose column `reserved` is set. This
+row is separate from the row of the process's source. Sources of earlier releases do not reserve permits. They divide
+the limit among themselves with ``share_keys``, and take only the permits that no row of ``member`` holds. If there are
+more sources than permits, those that joined last *stand by*: they get no share. While a source of an earlier release
+runs, all sources use its limit to decide which of them stand by.
 
-Such a source must keep its last permit, or it would hold the messages of its waiting workers for ever. So if those
-sources have one permit each and none is left, a new process divides the limit too, and stands by.
+A source of an earlier release must keep its last permit. Otherwise its workers would wait for ever with the messages
+that they have claimed. So if those sources have one permit each and no permit is left, a new process does not reserve
+permits. It divides the limit as they do, and stands by.
 """
 
 from __future__ import annotations
@@ -93,8 +96,9 @@ begin
 end $body$;
 """
 
-# An expired row of a member counts until ``share_keys`` removes it, because the member may still renew it. A group that
-# was removed has no other processes to ask.
+# An expired row of a member counts until ``share_keys`` removes it, because the member may still renew it. If the group
+# was removed, no rows of other processes are left to count, so permits are granted up to the limit and nothing is
+# stored.
 _RESERVE = """
 create function {schema}.reserve_permits(
   queue_ text, grp_ text, token_ bigint, limit_ bigint, parts bigint, used bigint, wanted bigint, lasts float8,

@@ -1,6 +1,7 @@
-"""Migration 8 of the queues: in a crowd of commits, a new row does not even queue the trigger; see `wakes`.
+"""Migration 8 of the queues: while commits are very frequent, a new row does not even queue the trigger; see `wakes`.
 
-The planner inlines ``must_wake``. That function also advances the count of commits, so the thresholds are doubled.
+The planner inlines ``must_wake``. That function advances the count of commits, as the trigger does. So each commit
+counts twice, and the trigger's thresholds are twice those of migration 7.
 """
 
 from typing import Final

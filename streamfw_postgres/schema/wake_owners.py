@@ -1,7 +1,8 @@
 """Migration 9 of the queues: a message wakes only the process that has its key; see `wakes`.
 
-A commit counts twice until its period is crowded, and then once. So the threshold of 64 means 32 commits, which no
-period reaches at 300 commits per second.
+Both ``must_wake`` and the trigger advance the count of commits. So a commit counts twice until its period is crowded,
+and once after that, when the trigger is skipped. The threshold of 64 therefore means 32 commits. At 300 commits per
+second, no period of 50 ms has that many.
 """
 
 from typing import Final

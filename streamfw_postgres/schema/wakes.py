@@ -1,28 +1,36 @@
 """Migration 7 of the queues: the trigger by which a caller's commit wakes subscribers.
 
-Migrations 8 (`wake_gate`) and 9 (`wake_owners`) replace its functions. The theory describes the latest ones.
+Migrations 8 (`wake_gate`) and 9 (`wake_owners`) replace its functions. The text below describes the functions as they
+are after those migrations.
 
 Theory of operation
     A transaction with NOTIFY holds a lock of the whole server until its commit is on disk. So only some transactions
-    notify, and their notifications also serve the silent ones. A deferred trigger decides this at the commit, because
-    a transaction that stays open or rolls back would never send the notification that others rely on.
+    notify, and their notifications also wake the subscribers for the other, *silent* transactions. A deferred trigger
+    decides this at the commit, because a transaction that stays open or rolls back would never send the notification
+    that others rely on.
 
-    - At most two transactions notify at a time, by two advisory locks. The second one also sends ``p=``, which makes
-      each process poll its idle queues, now and a few times later. That finds the rows of silent commits.
-    - Time is divided into periods of 50 ms. A period is *crowded* after 32 commits, or if the period before it was
-      busy. In a crowded period, the first commit sends ``p=``, and at most three queues get one notification each.
-    - A row that is inserted after that, in the same period, does not even queue the trigger (`must_wake`). If its
-      transaction outlasts the crowd, the later polls find it.
-    - A message that was published alone, to a group that divides its keys, notifies only the process that has its key.
-      Such a process has a negative token in its row of ``member``. The upper 32 bits of the token name its channel.
+    - At most two transactions notify at a time, because each needs one of two advisory locks. The holder of the second
+      lock also sends the notification ``p=``, which makes each process poll its idle queues, now and a few times later.
+      That finds the rows of silent commits.
+    - Time is divided into periods of 50 ms. A period is *crowded* after 32 commits, or from its start if the period
+      before it had that many commits. In a crowded period, the first commit sends ``p=``, and at most three queues get
+      one notification each.
+    - Once a queue has had its notification in a crowded period, its further rows in that period do not even queue the
+      trigger (`must_wake`). After the third queue, no row does. If the transaction of such a row commits after the
+      crowded periods, the later polls find the row.
+    - A message that was published alone, to a group whose processes divide the keys among them, notifies only the
+      process that owns the message's key. Such a process has a negative token in its row of ``member``. The upper 32
+      bits of the token name its channel.
 
-    The state is the value of a sequence, which needs no lock and belongs to no transaction. From its lowest bits: 16
-    count the commits of the period, 24 mark the queues that have notified in a crowded period, and 22 number the
-    period. Two sessions may overwrite each other's change, which costs one more notification.
+    The state is the value of a sequence, which needs no lock and belongs to no transaction. Its lowest 16 bits count
+    the commits of the period. The next 24 bits mark the queues that were notified in a crowded period, and the 22 bits
+    above them hold the number of the period. Two sessions may overwrite each other's change, which costs one more
+    notification.
 
     A transaction with NOTIFY cannot be prepared, and fails if the server's queue of notifications is full, so the
-    trigger is silent in both cases. The advisory locks change each second, because ``set constraints all immediate``
-    takes them long before the commit.
+    trigger is silent in a transaction that is being prepared, and while that queue is more than half full. The keys of
+    the advisory locks change each second. Otherwise a transaction with ``set constraints all immediate``, which runs
+    the trigger long before its commit, would hold a lock for all that time.
 """
 
 from typing import Final

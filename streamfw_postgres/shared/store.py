@@ -38,7 +38,8 @@ from .tables import JOURNALS
 
 logger = logging.getLogger("streamfw.postgres")
 
-# A publisher looks for new logs only after so many messages to other names, and so many seconds after its last look.
+# A publisher looks for new logs only when it has passed both of these limits since its last look: the number of
+# messages to names that are not known as logs, and the seconds.
 _LOOK_AFTER_MESSAGES: Final = 5000
 _LOOK_AFTER_SECONDS: Final = 30.0
 _ANY = f"select from {{schema}}.consumer where grp = '{INTAKE}' and ($1::text is null or queue = $1) limit 1"
@@ -164,14 +165,16 @@ class PostgresLogs(Feature, JournalStore):
         return OpenLog(await self.create_log(log), log.start)
 
     async def leave_log(self, name: str, group: str) -> None:
-        """Turn a group that has read the log `name` into a queue with its unfinished messages. Call this before the
-        group is registered as a queue. For any other group, nothing happens."""
+        """If the group has read the log `name` so far, move its unfinished messages into a queue for that group.
+
+        Call this before the group is registered as a queue. For any other group, nothing happens.
+        """
         if not await self._rows(_NEW_BESIDE_LOG, name, group):
             return
         try:
             for table in await self.logs(name):
                 groups = await self.groups_of(table)
-                # As in a queue, messages are kept after the last group is forgotten.
+                # Like a queue, a log without groups keeps its messages for the next group, so this group gets them.
                 if (group in groups or not groups) and not await self.is_sqs_queue(table, group):
                     with suppress(Removed):
                         await into_queue(table, self, group, forgotten=not groups)

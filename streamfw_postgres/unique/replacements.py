@@ -1,11 +1,12 @@
-"""Migrations 6 and 7 of unique messages: the functions that this release calls. `requests` has their theory."""
+"""Migrations 6 and 7 of unique messages: the functions that this release calls. The module `requests` explains them."""
 
 from typing import Final
 
 __all__ = ["FREEING_SQL", "NAMING_SQL"]
 
-# ``place_unique`` also returns the ids of the replaced messages, so that their jobs can end. The commit then removes no
-# other row, such as one whose handler has failed since the request.
+# ``place_unique`` also returns the ids of the replaced messages, so that their jobs can end. The commit must therefore
+# remove only the rows of those messages. It leaves any other row, such as one that waits again because its handler has
+# failed since the request.
 NAMING_SQL: Final = """
 alter table {schema}.unique_key add column replaced bigint[];
 comment on column {schema}.unique_key.replaced is 'Rows that the commit of the open transaction may replace.';
@@ -134,7 +135,8 @@ begin
 end $body$;
 """  # noqa: E501 - the text of a migration never changes
 
-# A replaced retry stops holding its key in an ordered queue, and the age of a replacement counts from its own publish.
+# If a message that waits for a retry is replaced, the later messages of its key in an ordered queue stop waiting for
+# that retry. Also, the age of a replacement counts from its own publish.
 FREEING_SQL: Final = """
 create or replace function {schema}.merge_unique() returns trigger language plpgsql security definer set search_path = pg_catalog, pg_temp set enable_seqscan = off set enable_bitmapscan = off set jit = off as $body$
 declare

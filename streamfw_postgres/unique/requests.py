@@ -1,20 +1,21 @@
 """Migrations 3 to 5 of unique messages: the functions that publish such a message, for each group separately.
 
-`replacements` has the latest functions. The theory holds for them too.
+The module `replacements` has the latest versions of these functions. The text below holds for them too. A *request* is
+one call that publishes a unique message.
 
 Theory of operation
-    A request in an open transaction cannot rely on a waiting row: a handler may take that row before the commit, and
-    then misses the transaction's changes. Nor may the request lock the row, because an ordered queue would stand still.
-    So the request inserts a row of its own (`unique_key.pending`). At the commit, a deferred trigger merges the two
-    rows if the old row still waits.
+    A request in an open transaction cannot leave its work to a row that already waits with the same unique key. A
+    handler might take that row before the commit, and would then miss the transaction's changes. Nor may the request
+    lock the row, because an ordered queue would stand still. So the request inserts a row of its own
+    (`unique_key.pending`). At the commit, a deferred trigger merges the two rows if the old row still waits.
 
-    A row that a handler may have seen cannot serve a new request, because an inbox would drop it as a duplicate. Such a
-    row can be replaced, since the replacement has a new message id. A row that serves a new request gets another
-    `created_at`, so that the late success of an earlier delivery does not end the row.
+    A row that a handler may have seen cannot stand in for the message of a new request, because an inbox would drop it
+    as a duplicate. Such a row can be replaced, since the replacement has a new message id. A row that does stand in for
+    a new message gets another `created_at`, so that the late success of an earlier delivery does not end the row.
 
     A replacement takes the place of the old row in the queue, so that frequent replacing does not keep the message at
-    the end of a backlog. But it stays at the end if it might overtake another message of its key. Up to 2,000 rows are
-    searched for such a message.
+    the end of a backlog. But the replacement goes to the end of the queue if it might otherwise overtake another
+    message of its key. Up to 2,000 rows are searched for such a message.
 
     ``waiting_rows`` tries to lock the rows, because nothing else shows that a process has claimed them by row locks.
     It then raises and catches an exception, which releases the locks and keeps the result.
@@ -248,8 +249,9 @@ comment on function {schema}.request_unique is
 and the id. alone: the statement is a transaction of its own, and gives up at once if another one holds the key.';
 """  # noqa: E501 - the text of a migration never changes
 
-# ``waiting_rows`` also notices rows that are claimed by advisory locks. It takes a shared lock, so that two requests do
-# not take each other for a handler: a commit frees the unique key before it frees its advisory locks.
+# ``waiting_rows`` also notices rows that are claimed by advisory locks. It takes a shared lock, so that one request
+# does not mistake the lock of another request for a handler's claim. The two can overlap, because a commit frees the
+# unique key before it frees its advisory locks.
 SEES_LOCKS_SQL: Final = """
 create or replace function {schema}.waiting_rows(ids_ bigint[], retries boolean, holds boolean) returns bigint[]
 language plpgsql set search_path = pg_catalog, pg_temp set enable_seqscan = off set enable_bitmapscan = off set jit = off as $body$
