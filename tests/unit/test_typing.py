@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import shutil
 import subprocess
 import sys
@@ -17,7 +18,7 @@ ROOT = Path(__file__).parent.parent.parent
 PROGRAM = ROOT / "tests/typing/user_code.py"
 CHECKERS = {
     "mypy": ["-m", "mypy", "--strict", "--warn-unused-ignores", "--cache-dir", ".mypy_cache/typing"],
-    "pyright": ["-m", "pyright", "--project", "pyproject.toml"],
+    "pyright": ["-m", "pyright"],
 }
 
 
@@ -37,9 +38,13 @@ def write_tutorial(folder: Path) -> list[Path]:
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("checker", CHECKERS)
 def test_a_users_program(checker: str, tmp_path: Path) -> None:
+    command = [sys.executable, *CHECKERS[checker]]
     if checker == "pyright":
         assert shutil.which("node"), "pyright runs on node: install nodejs"
-    command = [sys.executable, *CHECKERS[checker], PROGRAM, *write_tutorial(tmp_path)]
+        settings = {"extends": str(ROOT / "pyproject.toml"), "extraPaths": [str(ROOT)]}
+        (tmp_path / "pyrightconfig.json").write_text(json.dumps(settings))
+        command += ["--project", str(tmp_path)]  # there the tutorial's files find each other
+    command += map(str, [PROGRAM, *write_tutorial(tmp_path)])
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=170)
     assert done.returncode == 0, done.stdout + done.stderr
 
