@@ -48,7 +48,7 @@ from streamfw.util.refusal import Refusal
 from streamfw.vocabulary.declaration import SubscriberOptions, subscriber
 from streamfw.vocabulary.lifespan import Lifespan, lifespan_mistakes, open_lifespan, state_type
 from streamfw.vocabulary.middleware import Middleware, PublishMiddleware
-from streamfw.vocabulary.publish_options import PublishOptions
+from streamfw.vocabulary.publish_options import PublishOptions, no_delay
 from streamfw.vocabulary.router import Router
 
 from .arguments import Arguments
@@ -56,6 +56,7 @@ from .building import build_app
 from .forgotten import Handlers
 from .forwarding import forwarded
 from .groups import Group, create_groups
+from .other_frameworks import with_remedies
 from .process import refuse_in_a_child, run_as_main
 from .run import AppRun, subscribers_named
 from .sandbox import Seam, current_sandbox
@@ -75,6 +76,7 @@ R = TypeVar("R")
 
 
 @released_app
+@with_remedies
 class App:
     """A service: its subscribers, brokers and components.
 
@@ -85,8 +87,8 @@ class App:
     - `name`: the default group of its subscribers.
     - `broker`: the URL of its only broker, or a `Broker`. Short for ``brokers={"default": ..}``.
     - `brokers`: names with their URLs or `Broker` objects. Subscribers use ``default`` unless they name another.
-    - `store`: the name of a database among them. It supplies what the others lack: transactions, schedules, delays,
-      limits and unique messages.
+    - `store`: the name of a database among them. It supplies what the other brokers lack: transactions, schedules,
+      delays, limits and unique messages.
     - `lifespan`: an async generator function, or a function that returns an async context manager. It may take the app
       as its parameter. Handlers get what it yields by type (``Annotated[Pool, State]``). Yield a tuple for several
       values.
@@ -94,13 +96,16 @@ class App:
     - `codec`: encodes and decodes bodies (default JSON).
     - `publishers`: `Publisher` objects that belong to this app.
     - `components`: parts that live with the app (`streamfw.component`).
-    - `outbox`: the database that stores what is published to other brokers in its transactions. The app sends it on
-      after the commit. An app with a `store` has one. See `Outbox`.
+    - `outbox`: the name of a database. Messages that are published to other brokers during a transaction of that
+      database are stored there, and the app forwards them after the commit. An app with a `store` always has an outbox.
+      See `Outbox`.
     - `drain_timeout`: seconds that handlers may take to finish when the app stops.
     - `threads`: the largest number of `def` handlers at the same time (default 40). `processes`: the number of child
       processes for handlers with ``run_in="process"`` (default: one per worker).
-    - `watchdog`: seconds that a handler may block the event loop until it is logged (default 1.0). None: never.
-    - `stall_timeout`: seconds without a start of a due message until an idle subscriber is ``stalled`` (default 60).
+    - `watchdog`: seconds that a handler may block the event loop before that is logged (default 1.0). None turns the
+      watchdog off.
+    - `stall_timeout`: a subscriber counts as ``stalled`` if it has an idle worker and yet starts no due message for
+      this many seconds (default 60).
     - `strict_names`: refuse to publish to a name that no group has subscribed to (`Unroutable`). By default, every
       broker but RabbitMQ keeps such messages for the first app that subscribes, so a misspelt name goes unnoticed.
     - `tracer`: sees the begin and end of each handler and publish (`streamfw.observe.Tracer`).
@@ -167,8 +172,12 @@ class App:
         self._process = 0  # the id of the process that has started `_current`
         self._outdated = False  # the app was changed during the current run
         self._on_connect: Callable[[str, Connection], None] | None = None  # for tests, which record what is published
-        self._borrowed: Mapping[str, Connection] = {}  # for tests, in which apps publish on the connections of another
+        # In a test, this app may publish on connections that belong to another app.
+        self._borrowed: Mapping[str, Connection] = {}
         self._changes, self._under_tests, self._overrides = 0, under_django_tests(), Seam.overrides
+        for router in subscribers:
+            if isinstance(router, Router):
+                router._listen(self._handler_added)
 
     # -- declaring
 
@@ -180,17 +189,23 @@ class App:
             marked = mark(handler)
             if handler not in self._handlers:
                 self._handlers.append(handler)
-            self._changed()
-            if self._current is not None:
-                text = "%s (%s) is added to an app that runs already, so it does not run: import it before the start"
-                logger.warning(text, name_of(handler), location_of(handler))
+            self._handler_added(handler)
             return marked
 
         return add
 
+    def _handler_added(self, handler: Callable[..., Any]) -> None:
+        """Note a new handler of the app or of one of its routers."""
+        self._changed()
+        if self._current is not None:
+            text = "%s (%s) is added to an app that runs already, so it does not run: import it before the start"
+            logger.warning(text, name_of(handler), location_of(handler))
+
     def use(self, broker: str | Broker, name: str = "default", *, origin: str = "the code") -> None:
-        """Use this broker under `name`, whatever the configuration says. Call it before the app is built. The log
-        names `origin` as the place that its URL comes from."""
+        """Use this broker under `name`, whatever the configuration says.
+
+        Call it before the app is built. Log messages name `origin` as the place that the broker's URL comes from.
+        """
         self._brokers[name], self._origins[name] = broker, origin
         self._changed()
 
@@ -267,8 +282,10 @@ class App:
         return built
 
     def _rebuild(self) -> None:
-        """Replace the build, and forget the run, that this process has inherited from its parent. Both happen in one
-        step, so that no other thread sees the app without a build."""
+        """Build the app again in a child process, and forget any run that the child has inherited from its parent.
+
+        Both happen in one step, so that no other thread sees the app without a build.
+        """
         with self._lock.here():
             self._built, self._current, self._outdated = self._new_build(), None, False
 
@@ -282,8 +299,8 @@ class App:
             unserved = [one for one in mistakes.exceptions if "TestApp(" in str(one)]
             if not stand_ins or len(unserved) < len(mistakes.exceptions):
                 raise
-        # Django's tests have replaced some brokers by memory. The only mistakes are handlers that need more than such
-        # a replacement offers outside a test app. So the app is built without handlers, and can still publish.
+        # Django's tests have replaced some brokers by memory. All mistakes concern handlers that need something which
+        # memory offers only inside a test app. So the app is built without handlers, and can still publish.
         built = self._build_with(msgspec.structs.replace(settings, only=[]), errors, {**self._brokers, **stand_ins})
         built.warnings.append(f"under Django's tests, no handler of this app runs outside a test app: {unserved[0]}")
         return built
@@ -313,7 +330,7 @@ class App:
 
     def likely_mistakes(self, *, whole_process: bool = True) -> list[tuple[int, str]]:
         """Return what is probably wrong although the app can run, each with a log level. It is logged at the start.
-        `whole_process`: nothing but this app runs in the process. Builds the app."""
+        `whole_process` says that nothing but this app runs in the process. This call builds the app."""
         found = [(logging.WARNING, text) for text in self.build().warnings]
         target, copy = second_copy(self) or ("", None)
         if isinstance(copy, App) and (lost := self._given_handlers.only_in(copy._given_handlers)):
@@ -359,12 +376,13 @@ class App:
     ) -> Placed:
         """Publish to `name`, unless a message with this `unique_key` still waits there. Return what was done.
 
-        - `if_waiting`: what happens then. ``"keep"`` publishes nothing. ``"replace"`` gives the waiting message the new
-          content, id and delay. ``"reject"`` raises `Duplicate`.
+        - `if_waiting`: what happens if such a message waits. ``"keep"`` publishes nothing. ``"replace"`` gives the
+          waiting message the new content, id and delay. ``"reject"`` raises `Duplicate`.
         - `window`: seconds after the publish in which the message counts as waiting, even if it is done.
 
-        Each group counts by itself, and a message that it has taken does not wait any more. For databases, memory and
-        apps with a `store`, where it waits until it is due. Otherwise raises `Rejected`.
+        Each group is considered separately, and a message that a group has taken no longer waits for that group.
+        Databases and memory support unique messages. Other brokers need an app with a `store`, where the message waits
+        until it is due. Without one, this method raises `Rejected`.
         """
         return await self._publish_path(broker, name, options).publish_unique(
             name, payload, unique_key, if_waiting, window, options
@@ -375,8 +393,9 @@ class App:
     ) -> bool:
         """Remove a message that still waits at `name`, by its id or its unique key. Return whether there was one.
 
-        It is fast by key. By id, it reads everything that waits there. For databases and memory, and for delayed
-        messages in an app with a `store`. Otherwise raises `Unsupported`.
+        A search by key is fast, but a search by id reads every message that waits at `name`. Databases and memory
+        support cancelling. On other brokers, it works for the delayed messages of an app with a `store`. Without one,
+        this method raises `Unsupported`.
         """
         return await self._publish_path(broker, name).change(name, None, message_id, unique_key)
 
@@ -391,8 +410,10 @@ class App:
     ) -> bool:
         """Deliver a waiting message `delay` seconds from now, whether that is earlier or later than before. Otherwise
         like `cancel`."""
+        if not hasattr(delay, "__float__"):
+            raise TypeError(no_delay(delay))
         if not 0 <= delay < 10**9:
-            raise ValueError(f"delay={delay!r}: seconds from now, from 0 to less than 1e9 (31 years)")
+            raise ValueError(no_delay(delay))
         return await self._publish_path(broker, name).change(name, delay, message_id, unique_key)
 
     @overload
@@ -505,7 +526,7 @@ class App:
     # -- running
 
     async def create_groups(self) -> list[Group]:
-        """Create all groups of the app on its brokers, so that each collects its messages until a worker starts.
+        """Create all groups of the app on its brokers, so that each collects its messages until a process starts.
 
         The app need not run. Nothing is handled or claimed, and no lifespan, schedule or relay runs. Groups that exist
         stay as they are. Subscribers that the setting `only` leaves out are included, and disabled ones are not.
@@ -517,8 +538,10 @@ class App:
         return await create_groups(self._with_tables_in_store(await tables_in_store(self.build())), {})
 
     def _with_tables_in_store(self, found: set[str]) -> Built:
-        """Return a build that reads and writes the tables `found` in the store. The first build could not know which
-        database has them."""
+        """Return a build that uses the store for the tables in `found`.
+
+        The first build could not know which database has these tables, because a build does not ask the servers.
+        """
         built = self.build()
         if not found:
             return built
@@ -536,11 +559,12 @@ class App:
         """Run the app for the life of the context, and drain at its end.
 
         Raises what `build` raises, and a `BrokerError` if retrying cannot help. If a subscriber ends with an error, the
-        body is cancelled and the error is raised. With `on_failure`, that function is called instead, in the event
-        loop. Then the other subscribers continue, `health` reports the error, and it is raised at the end of the body.
+        body is cancelled and the error is raised. If `on_failure` is given, it is called with the error in the event
+        loop, and the body is not cancelled. The other subscribers then continue, `health` reports the error, and the
+        error is raised at the end of the body.
 
-        A drain waits for handlers in threads, however long they take. With `ends_process`, as in `run`, it ends the
-        process 5 s after its deadline instead, with exit code 1.
+        A drain waits for handlers in threads, however long they take. With `ends_process`, which `run` sets, the
+        process ends with exit code 1 if such a handler still runs 5 s after the drain's deadline.
         """
         if handler_process.PARENT is None:  # a handler that runs in a child process may start an app to publish
             refuse_in_a_child()
@@ -655,5 +679,6 @@ class App:
     if not TYPE_CHECKING:
         __call__ = refuse_call
         do_not_call_in_templates = True  # Django would otherwise call the app, to render {{ app.health }}
-        # There are no methods for the exit, because containers enter each object whose class has both methods.
+        # `__exit__` and `__aexit__` are left out, because containers for dependency injection enter every object whose
+        # class has methods both to enter and to exit.
         __enter__ = __aenter__ = Refusal(NO_CONTEXT)

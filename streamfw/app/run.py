@@ -317,7 +317,7 @@ class AppRun:
             except BrokerError as error:
                 if error.transient:
                     raise
-                text = "%s: %s; a new group misses messages until its worker or `streamfw create-groups` runs"
+                text = "%s: %s; a new group misses messages until its process or `streamfw create-groups` runs"
                 logger.warning(text, what, error)
 
     async def _join(self, name: str) -> None:

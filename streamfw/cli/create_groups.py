@@ -14,7 +14,7 @@ __all__ = ["create_groups"]
 
 @reporting
 def create_groups(app: AppName = None, broker: BrokerUrl = None) -> None:
-    """Create all groups of an app on its brokers, so that each collects its messages until a worker starts.
+    """Create all groups of an app on its brokers, so that each collects its messages until a process starts.
 
     Handles no message, and runs no lifespan, schedule or relay. Groups that exist stay as they are, so it can be
     repeated, also while workers run.

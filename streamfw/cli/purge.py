@@ -43,7 +43,7 @@ def purge(
 ) -> None:
     """Discard all that waits for one group, also delayed messages and retries. The group stays subscribed.
 
-    Messages that a worker has stay, and other groups keep their copies. The jobs of the messages are cancelled.
+    Messages that a process has taken stay, and other groups keep their copies. The messages' jobs are cancelled.
     """
     queue = _Queue(name, broker, app, group, force)
     queue.refuse(one=False, dead_letter=False)
@@ -69,7 +69,7 @@ def discard(
     group: Group = None,
     dead_letter: Annotated[bool, typer.Option("--dead-letter", help="Keep it as a dead letter.")] = False,
     yes: Yes = False,
-    force: Annotated[bool, typer.Option("--force", help="Also from a worker that has it, or from an outbox.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="Also from a process that has it, or an outbox.")] = False,
     json: AsJson = False,
 ) -> None:
     """Discard one message of one group, or make it a dead letter. If it holds its key, the key is free again.
@@ -105,8 +105,8 @@ def discard(
 def _why_not(queue: _Queue, id: str, claimed: int, force: bool) -> str:
     if not claimed:
         return f"no message {id!r} waits at {queue.subscription.name!r} for {queue.whose}."
-    advice = "Stop the worker first." if force else "Stop the worker first, or take the message from it with --force."
-    return f"a worker has message {id!r}: it runs, or waits in that process for its turn or a short pause. {advice}"
+    advice = "Stop that process first." if force else "Stop that process first, or take the message with --force."
+    return f"a process has message {id!r}: it runs, or waits in that process for its turn or a short pause. {advice}"
 
 
 def _jobs(removed: discarding.Removed, ended: str) -> str:
@@ -156,7 +156,7 @@ class _Queue:
             raise CommandError(why)
 
     async def count(self, connection: Connection) -> int | None:
-        """Return the number of messages that no worker has, if the broker knows it."""
+        """Return the number of messages that no process has, if the broker knows it."""
         admin, subscription = Administration.of(connection), self.subscription
         try:
             queues = await admin.queues([subscription])

@@ -95,7 +95,7 @@ async def _on_broker(built: Built, connection: Connection) -> list[Remaining]:
         if subscription is not None and queue.waiting is None and _is_log(built, subscription):
             words.append("the broker does not tell how much of its log the group has read")
         if subscription is not None and queue.in_work is None and queue.consumers:
-            words.append("the broker does not tell what its workers hold, so stop them and ask again")
+            words.append("the broker does not tell what its consumers hold, so stop them and ask again")
         if words:
             found.append(Remaining(queue.name, queue.group, ", ".join(words)))
     return found

@@ -34,7 +34,7 @@ class Removed(msgspec.Struct):
     """What a removal has done.
 
     - `count`: the messages that it has removed, or made dead letters.
-    - `claimed`: the messages that stay, because a worker has them.
+    - `claimed`: the messages that stay, because a process has them.
     - `jobs`: the records of jobs that it has ended.
     - `notes`: sentences about other messages that stay.
     """
@@ -48,7 +48,7 @@ class Removed(msgspec.Struct):
 async def purge(
     connection: Connection, subscription: Subscription, *, built: Built | None = None, force: bool = False
 ) -> Removed:
-    """Remove the messages of one group that no worker has. The group stays subscribed, and the jobs are cancelled.
+    """Remove the messages of one group that no process has. The group stays subscribed, and the jobs are cancelled.
 
     - `built`: the app, from `App.build`. It tells where the records of jobs and the delayed messages are stored.
     - `force`: also purge an outbox, and the delayed messages in the store if the broker cannot list its groups.
@@ -69,7 +69,7 @@ async def discard(
 ) -> Removed:
     """Remove one message of one group, or make it a dead letter. Otherwise like `purge`.
 
-    With `force`, also take it from a worker that has it by a lease. That worker lets go at its next renewal.
+    With `force`, also take it from a process that has it by a lease. That process lets go at its next renewal.
     """
     removal = Removal(message_id=message_id, letter=_letter(dead_letter), claimed=force)
     return await _remove(connection, subscription, removal, built, force)

@@ -121,7 +121,7 @@ def test_discard_frees_a_unique_key_and_needs_force_for_a_claimed_message(shop):
         await source.fetch(1, 1000)
         command = ("discard", "orders", placed.message_id, "--broker", shop.url, "--yes")
         refused, forced = [await asyncio.to_thread(shop.run, *command, *more) for more in ((), ("--force",))]
-        assert refused[0] == 1 and "a worker has message" in refused[2]
+        assert refused[0] == 1 and "a process has message" in refused[2]
         assert forced[:2] == (0, "1 message discarded, 1 job cancelled.\n")
         return await app.publish_unique("orders", 2, unique_key="one", window=600)
 
