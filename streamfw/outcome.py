@@ -31,6 +31,7 @@ from .errors import (
     Unavailable,
 )
 from .message import ERROR_PLACE, TRACEBACK, Message
+from .util.advice import no_seconds
 from .util.printable import error_text, one_line
 
 __all__ = [
@@ -78,7 +79,11 @@ class Retry(Outcome):
     error = ""
 
     def __init__(self, after: float | None = None, *, counted: bool = True) -> None:
-        if after is not None and not 0 <= after < 10**9:
+        try:
+            is_in_range = after is None or 0 <= after < 10**9
+        except TypeError:
+            raise no_seconds("Retry(after=..)", after) from None
+        if not is_in_range:
             raise ValueError(f"Retry(after={after!r}): seconds from now, from 0 to less than 1e9 (31 years)")
         super().__init__(after)
         self.after = after
@@ -158,6 +163,9 @@ class Backoff(msgspec.Struct, frozen=True, kw_only=True):
     jitter: bool = True
 
     def __post_init__(self) -> None:
+        for option, seconds in (("first", self.first), ("max", self.max)):
+            if not hasattr(seconds, "__float__"):
+                raise no_seconds(f"Backoff({option}=..)", seconds)
         if not (0 <= self.first <= self.max < 10**9 and 1 <= self.factor < math.inf):
             raise ValueError(f"{self!r}: 0 <= first <= max < 1e9 seconds and a factor of 1 or more are needed")
 

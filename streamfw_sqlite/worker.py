@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 from streamfw.errors import BrokerClosed, BrokerRefused
 
@@ -21,6 +21,7 @@ from .settings import Settings
 __all__ = ["WATCH", "Files", "Worker"]
 
 T = TypeVar("T")
+_Job: TypeAlias = tuple[Callable[[], object], asyncio.Future[Any], asyncio.AbstractEventLoop]
 WATCH: Final = 0.05  # seconds between two looks for commits of other connections
 
 
@@ -50,7 +51,7 @@ class Worker:
 
     def __init__(self, settings: Settings, files: Files, changed: Callable[[], None] | None = None) -> None:
         self._settings, self._files, self._changed = settings, files, changed
-        self._jobs: queue.SimpleQueue[tuple[Callable[[], object], asyncio.Future[Any]] | None] = queue.SimpleQueue()
+        self._jobs: queue.SimpleQueue[_Job | None] = queue.SimpleQueue()
         self._ended: asyncio.Future[None] | None = None
         self._connection: sqlite3.Connection | None = None
         self._version = 0
@@ -64,7 +65,7 @@ class Worker:
             self._ended = loop.create_future()
             threading.Thread(target=self._serve, args=[self._ended], name="streamfw sqlite", daemon=True).start()
         future: asyncio.Future[T] = loop.create_future()
-        self._jobs.put(((lambda: self.translating(function)) if translate else function, future))
+        self._jobs.put(((lambda: self.translating(function)) if translate else function, future, loop))
         return future
 
     def require_open(self) -> None:
@@ -83,7 +84,7 @@ class Worker:
         tell, look_at = ended.get_loop().call_soon_threadsafe, 0.0
         with suppress(RuntimeError):  # the event loop was closed
             try:
-                while self._serve_one(tell):
+                while self._serve_one():
                     if self._changed is not None and time.monotonic() >= look_at:
                         look_at = time.monotonic() + WATCH / 2
                         if self._has_changed():
@@ -93,19 +94,26 @@ class Worker:
                     self._connection.close()
             tell(_answer, ended, None, None)
 
-    def _serve_one(self, tell: Callable[..., object]) -> bool:
+    def _serve_one(self) -> bool:
         try:
             job = self._jobs.get(timeout=WATCH if self._changed else None)
         except queue.Empty:
             return True
-        if job is not None:
+        if job is None:
+            return False
+        # The answer goes to the loop of the caller. If another loop set the future, the caller would not wake up.
+        function, future, loop = job
+        try:
             try:
-                answer = job[0](), None
+                result = function()
             except BaseException as error:
-                tell(_answer, job[1], None, error)
+                loop.call_soon_threadsafe(_answer, future, None, error)
             else:
-                tell(_answer, job[1], *answer)
-        return job is not None
+                loop.call_soon_threadsafe(_answer, future, result, None)
+        except RuntimeError:  # that loop was closed
+            if self._ended is None or self._ended.get_loop() is loop:
+                raise
+        return True
 
     def _has_changed(self) -> bool:
         before = self._version

@@ -19,10 +19,9 @@ from streamfw.inbox import Inbox
 from streamfw.outbox.outbox import Outbox
 from streamfw.outbox.tracked import Tracked
 from streamfw.util.functions import location_of
+from streamfw.util.refusal import is_callable
 from streamfw.vocabulary.declaration import Declaration, declarations
 from streamfw.vocabulary.router import Router
-
-from .wrong_starts import refuse_call
 
 __all__ = ["build_app"]
 
@@ -33,7 +32,7 @@ _KEYWORDS: Final[Mapping[type, str]] = {
     Tracked: "middleware=[..], publish_middleware=[..]",
     Component: "components=[..]",
 }
-"""The arguments of `App` by the class of their values. The first match counts."""
+"""For each class, the keyword with which `App` takes its objects. The first class that matches an object counts."""
 
 
 def build_app(
@@ -56,7 +55,7 @@ def build_app(
         return build_with(builder)
     except ExceptionGroup:
         # Some tables may be in the default broker's database or in the store. The first attempt has assumed the
-        # default broker. If the app is sound with those tables in the store, then they are there.
+        # default broker. If the app builds without mistakes when those tables are in the store, that build is used.
         if in_doubt := builder.tables_in_doubt():
             app.tables_in_store |= in_doubt
             with suppress(ExceptionGroup):
@@ -86,8 +85,7 @@ def _declarations(handlers: Sequence[Callable[..., Any] | Router], builder: Buil
         seen.append(handler)
         marked = declarations(handler)
         if not marked:
-            is_app = getattr(type(handler), "__call__", None) is refuse_call  # noqa: B004 - an app has no location
-            place = location_of(handler) if callable(handler) and not is_app else ""
+            place = location_of(handler) if is_callable(handler) else ""
             builder.wrong(name, "is not marked with @subscriber, so nobody knows what it handles", place)
         # The app must call the object that it was given. That may be a bound method, or a decorator's wrapper around
         # the function that @subscriber has marked.

@@ -1,4 +1,4 @@
-"""Answers the ways of starting an app that other frameworks suggest, but that do not start it."""
+"""Raises errors with a remedy when an app is started in a way that only works in other frameworks."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from functools import partial, wraps
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, NoReturn, ParamSpec, TypeVar
 
-from streamfw.util.refusal import Refusal
+from streamfw.util.refusal import Refusal, only_refuses
 
 __all__ = ["NO_CONTEXT", "Running", "refuse_call", "run_context"]
 
@@ -25,11 +25,12 @@ _REMEDIES: Final = (
 NO_CONTEXT: Final = f"an App is not a context manager: {_REMEDIES}"
 
 
+@only_refuses
 def refuse_call(app: object, *arguments: object, **options: object) -> NoReturn:
-    """Answer a call of the app, which is how a web server uses its application.
+    """Refuse a call of the app object, which is how a web server uses its application.
 
     uvicorn first calls the application without arguments, in case it is a factory, and goes on after a `TypeError`.
-    Any other error ends uvicorn before it listens.
+    So this function raises `RuntimeError`, which ends uvicorn before it listens.
     """
     raise RuntimeError(
         "a streamfw App is not a web application or a function, so uvicorn and other web servers cannot run it: start "

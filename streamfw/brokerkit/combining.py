@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Generic, TypeVar
 
@@ -10,6 +11,7 @@ from streamfw.errors import BrokerClosed, BrokerRefused
 
 __all__ = ["Combined"]
 
+logger = logging.getLogger("streamfw")
 T = TypeVar("T")
 R = TypeVar("R")
 _MOST: Final = 1000  # items of one call, unless a single caller has more
@@ -18,11 +20,12 @@ _MOST: Final = 1000  # items of one call, unless a single caller has more
 class _Waiting(Generic[T, R]):
     """The items of one caller."""
 
-    __slots__ = ("done", "items")
+    __slots__ = ("done", "items", "loop")
 
     def __init__(self, items: Sequence[T]) -> None:
         self.items = items
-        self.done: asyncio.Future[Sequence[R]] = asyncio.get_running_loop().create_future()
+        self.loop = asyncio.get_running_loop()
+        self.done: asyncio.Future[Sequence[R]] = self.loop.create_future()
 
 
 class Combined(Generic[T, R]):
@@ -37,14 +40,30 @@ class Combined(Generic[T, R]):
         self._call = call
         self._waiting: list[_Waiting[T, R]] = []
         self._task: asyncio.Task[None] | None = None
+        self._loop: asyncio.AbstractEventLoop | None = asyncio._get_running_loop()
+        self._has_warned = False
 
     async def __call__(self, items: Sequence[T]) -> Sequence[R]:
         """Return the answers for `items`. Raises what `call` raises."""
         waiting = _Waiting[T, R](items)
+        if waiting.loop is not self._loop:
+            self._note_other_loop(waiting.loop)
         self._waiting.append(waiting)
         if self._task is None:
             self._task = asyncio.create_task(self._run(), name="streamfw combined calls")
         return await waiting.done
+
+    def _note_other_loop(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Warn if two event loops make calls. That works until their calls overlap, so it is not refused."""
+        if self._loop is None or not self._loop.is_running():
+            self._loop = loop
+        elif not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "the app is used from a second event loop, as by asyncio.run(app.publish(..)) in a thread, which can "
+                'hang (logged once). A `def` handler takes a parameter `out: Annotated[SyncPublisher[T], "a name"]`. '
+                "Other threads use asyncio.run_coroutine_threadsafe with the loop of the app, or a SyncApp"
+            )
 
     async def _run(self) -> None:
         group: list[_Waiting[T, R]] = []

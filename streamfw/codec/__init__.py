@@ -92,6 +92,10 @@ def undecoded(error: Exception, body: Any) -> DecodeError | CodecUnavailable:
         text += '; text in JSON has quotes, "like this"; a parameter annotated as bytes takes the body as it is'
     elif re.fullmatch(r"Expected `[\w| ]+`, got `object`", text):
         text += "; the parameter takes the whole body, not one of its fields: annotate it with a class that has them"
+        if text.startswith("Expected `array"):
+            text += ". To get several messages in a list, add batch=Batch(size) to the subscriber"
+    elif re.fullmatch(r"Expected `object( \| null)?`, got `array`", text):
+        text += "; a list is published as one message: for one message per element, use publish_many"
     else:
         text += encoded_twice(text, body)
     return DecodeError(f"the body cannot be decoded: {text}"[:1024])

@@ -49,7 +49,8 @@ class Limit(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     def __post_init__(self) -> None:
         numbers = isinstance(self.count, int | float) and isinstance(self.per, int | float | None)
         if not numbers or not self.count >= 1 or (self.per is not None and not 0 < self.per < 10**9):
-            raise ValueError(f"{self!r}: a count of at least 1, and more than 0 seconds, are needed")
+            advice = "; ten per minute is Limit(10, per=60)" if not numbers else ""
+            raise ValueError(f"{self!r}: a count of at least 1, and more than 0 seconds, are needed{advice}")
         if self.per is not None and not isinstance(self.count, int):
             raise ValueError(f"{self!r}: a rate needs a whole count, such as Limit(3, per=2) for 1.5 a second")
         if self.by not in ("key", None):

@@ -16,6 +16,7 @@ from streamfw.brokerkit.combining import Combined
 from streamfw.codec import JsonCodec
 from streamfw.contracts.store.jobs import OPEN, JobState, JobStore, Record, Records
 from streamfw.errors import BrokerError, DecodeError
+from streamfw.util.advice import no_seconds
 
 from .history import Details, runs_of
 from .job import Job, JobFailed, UnknownJob
@@ -130,6 +131,8 @@ class Ledger:
     async def result(self, id: str, kind: TypeForm[R], *, timeout: float | None = 30.0) -> R: ...
     async def result(self, id: str, kind: object, *, timeout: float | None = 30.0) -> object:
         """Wait for a job, and return what its handler returned."""
+        if timeout is not None and type(timeout) is not float and not hasattr(timeout, "__float__"):
+            raise no_seconds("the timeout of result()", timeout)
         decode, loop = JsonCodec().decoder(kind), asyncio.get_running_loop()
         began, pause = loop.time(), _PAUSES[0]
         while True:
@@ -178,6 +181,8 @@ class Ledger:
                     return f": it is {job.state}, and the last error of its member {member.key!r} was {member.error}"
         except BrokerError as error:
             return f", and its record cannot be read now: {error}"
+        if job.state == "waiting":
+            return f": it is waiting. Unless it has a delay, see that an app with these Jobs handles {job.name!r}"
         return f": it is {job.state}"
 
     async def cancel(self, id: str) -> bool:

@@ -11,7 +11,9 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 import msgspec
 
+from streamfw.util.advice import as_text
 from streamfw.util.clock import wall_time
+from streamfw.util.refusal import Refusal
 
 if TYPE_CHECKING:
     from typing import TypeVar
@@ -170,7 +172,7 @@ def _value(name: str, value: object) -> bytes | None:
             ) from None
     if value is None or isinstance(value, bytes):
         return value
-    raise TypeError(f"header {name!r}: a value is text or bytes, not {type(value).__name__}")
+    raise TypeError(f"header {name!r}: a value is text or bytes, not {type(value).__name__}{as_text(value)}")
 
 
 NO_HEADERS: Final = Headers()
@@ -280,6 +282,12 @@ class Message(msgspec.Struct, gc=False, kw_only=True):
     def content_type(self) -> str | None:
         """The encoding of the body, if the publisher set it."""
         return self.headers.get(CONTENT_TYPE)
+
+    if not TYPE_CHECKING:  # The messages of other frameworks have these names.
+        ack = Refusal("a Message has no ack(): it is acknowledged when its handler returns, so remove the call")
+        nack = Refusal("a Message has no nack(): to get it again, write `raise Retry(after=seconds)`")
+        reject = Refusal('a Message has no reject(): write `raise DeadLetter("why")`, or `raise Drop` to discard it')
+        decoded_body = Refusal("a Message has no decoded_body: a parameter such as `order: Order` gets the value")
 
 
 class MessageBatch:

@@ -15,9 +15,10 @@ from typing import Any, Final
 
 from .functions import function_of
 
-__all__ = ["may_not_await_second_argument", "returns_a_call", "returns_only_constants"]
+__all__ = ["may_not_await_second_argument", "returns_a_call", "returns_only_constants", "returns_only_none", "span_of"]
 
 _CALLS: Final = ("CALL", "CALL_KW", "CALL_FUNCTION_EX")
+_NOT_PLAIN: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 _LOADS: Final = ("LOAD_FAST", "LOAD_DEREF")  # Later versions of Python have variants with longer names.
 
 
@@ -44,6 +45,21 @@ def returns_only_constants(function: Callable[..., Any]) -> bool:
     return code is not None and _before_returns(code) <= {"LOAD_CONST", "LOAD_COMMON_CONSTANT"}
 
 
+def returns_only_none(function: Callable[..., Any]) -> bool:
+    """Return whether a plain `def` function returns, and never anything but None."""
+    code = getattr(function_of(function), "__code__", None)
+    if not isinstance(code, CodeType) or code.co_flags & _NOT_PLAIN:
+        return False
+    steps = list(dis.get_instructions(code))
+    results = [step for step in steps if step.opname == "RETURN_CONST"]
+    for step, following in pairwise(steps):
+        if following.opname == "RETURN_VALUE":
+            if following.is_jump_target:  # The value may come from elsewhere, as in `return a if b else None`.
+                return False
+            results.append(step)
+    return bool(results) and all(step.opname.endswith("_CONST") and step.argval is None for step in results)
+
+
 def _async_code(function: Callable[..., Any]) -> CodeType | None:
     code = getattr(inspect.unwrap(function_of(function)), "__code__", None)
     if isinstance(code, CodeType) and code.co_flags & inspect.CO_COROUTINE:
@@ -62,17 +78,17 @@ def _before_returns(code: CodeType) -> frozenset[str]:
 def _has_loose_call(code: CodeType, name: str) -> bool:
     """Return whether a call of the variable `name` is neither awaited nor passed on to another function."""
     steps = list(dis.get_instructions(code))
-    awaits = [_span(step) for step in steps if step.opname == "GET_AWAITABLE" and not step.arg]  # not `async with`
+    awaits = [span_of(step) for step in steps if step.opname == "GET_AWAITABLE" and not step.arg]  # not `async with`
 
     def is_awaited(step: dis.Instruction) -> bool:
-        start, end = _span(step)
+        start, end = span_of(step)
         return any(first <= start and end <= last for first, last in awaits)
 
     loads = [step for step in steps if step.opname.startswith(_LOADS)]
-    starts = {_span(step)[0] for step in loads if step.argval == name}
+    starts = {span_of(step)[0] for step in loads if step.argval == name}
     awaited_variables = [step.argval for step in loads if is_awaited(step)]
     for step, following in pairwise(steps):
-        if step.opname not in _CALLS or _span(step)[0] not in starts or is_awaited(step):
+        if step.opname not in _CALLS or span_of(step)[0] not in starts or is_awaited(step):
             continue
         is_passed_on = following.opname in ("PRECALL", *_CALLS)
         is_awaited_later = following.opname.startswith("STORE_") and following.argval in awaited_variables
@@ -81,7 +97,7 @@ def _has_loose_call(code: CodeType, name: str) -> bool:
     return False
 
 
-def _span(step: dis.Instruction) -> tuple[tuple[int, int], tuple[int, int]]:
+def span_of(step: dis.Instruction) -> tuple[tuple[int, int], tuple[int, int]]:
     """Return the line and column where the source text of an instruction starts, and those where it ends."""
     place = step.positions or dis.Positions()
     return (place.lineno or 0, place.col_offset or 0), (place.end_lineno or 0, place.end_col_offset or 0)

@@ -13,6 +13,7 @@ from streamfw.broker import Order
 from streamfw.codec import Codec
 from streamfw.contracts.limits import Limit
 from streamfw.outcome import Backoff, DeadLetter, Drop, ErrorRule
+from streamfw.util.advice import no_seconds
 from streamfw.util.functions import RunIn, name_of
 
 from .middleware import Middleware
@@ -56,6 +57,8 @@ class Batch(msgspec.Struct, frozen=True):
     wait: float = 0.0
 
     def __post_init__(self) -> None:
+        if not hasattr(self.wait, "__float__"):
+            raise no_seconds("Batch(wait=..)", self.wait)
         if self.size < 1 or self.wait < 0:
             raise ValueError(f"{self!r}: size is at least 1, wait zero or more seconds")
 

@@ -9,6 +9,8 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, TypeAlias
 
+from streamfw.util.refusal import is_callable
+
 __all__ = ["Lifespan", "find_state", "lifespan_mistakes", "may_yield", "open_lifespan", "state_type"]
 
 Lifespan: TypeAlias = "Callable[..., AsyncIterator[Any] | AbstractAsyncContextManager[Any]]"
@@ -19,7 +21,7 @@ def lifespan_mistakes(lifespan: object) -> Iterator[tuple[str, str]]:
     if lifespan is None:
         return
     name = getattr(lifespan, "__qualname__", repr(lifespan))
-    if not callable(lifespan):
+    if not is_callable(lifespan):
         yield "lifespan", f"{name} is not a function; give the function itself, not what it returns"
     elif inspect.iscoroutinefunction(lifespan) or inspect.isgeneratorfunction(lifespan):
         yield "lifespan", f"{name} is not an async generator function: `async def` with one `yield`"
@@ -74,7 +76,10 @@ def find_state(state: Sequence[object], kind: Any) -> tuple[object | None, str |
         return found[0], None
     if found:
         return None, f"the lifespan yielded {len(found)} of {kind!r}; give them types of their own"
-    return None, f"the lifespan yielded no {kind!r}, but {tuple(type(value).__name__ for value in state)}"
+    why = f"the lifespan yielded no {kind!r}, but {tuple(type(value).__name__ for value in state)}"
+    if any(isinstance(value, dict) for value in state):
+        why += "; values are found by their types, not by keys: yield them one by one, as in `yield pool, mailer`"
+    return None, why
 
 
 def may_yield(state: Any, kind: Any) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from typing import Any, TypedDict, Unpack
 
 from streamfw.codec import Codec
@@ -17,11 +18,13 @@ from streamfw.message import (
     new_message_id,
     with_due,
 )
+from streamfw.util.advice import as_seconds, as_text
 from streamfw.util.near import near
 
+from .declaration import declarations
 from .sizes import LONGEST, check_sizes
 
-__all__ = ["PublishOptions", "encoding_error", "outgoing"]
+__all__ = ["PublishOptions", "encoding_error", "no_delay", "outgoing"]
 
 
 class PublishOptions(TypedDict, total=False):
@@ -90,16 +93,28 @@ def _no_name(name: object, payload: object) -> str:
     """Say what is wrong with the name. It is not quoted, because it may be the payload."""
     shown = repr(name) if name is None or isinstance(name, str) else type(name).__name__
     text = f"the name to publish to is text and not empty, not {shown}"
+    if inspect.isfunction(name):
+        return f"{text}: give the name that {name.__qualname__} subscribes to, as in publish({_name_for(name)!r}, ..)"
     if isinstance(payload, str) and not isinstance(name, str):
         return f'{text}: the name comes first and the payload second, as in publish("orders", order)'
     return text
+
+
+def _name_for(handler: object) -> str:
+    """Return a name that `handler` subscribes to, or an example."""
+    return next((one.name for one in declarations(handler)), "orders")
 
 
 def encoding_error(error: Exception, name: str, message_id: str) -> PublishError:
     """Return the error of a publish whose codec has raised `error`. A custom codec may raise any exception."""
     if isinstance(error, CodecUnavailable):
         return Unavailable(f"the codec is unavailable: {error}", name=name, message_id=message_id)
-    return Rejected(f"the payload cannot be encoded: {error}", name=name, message_id=message_id)
+    why = f"the payload cannot be encoded: {error}"
+    if why.endswith("a coroutine has no encoding"):
+        why += "; await the call that returns the value"
+    elif why.endswith("has no encoding"):
+        why += "; give its id or its plain fields instead, in a dict, dataclass, Struct or pydantic model"
+    return Rejected(why, name=name, message_id=message_id)
 
 
 def _check(options: PublishOptions) -> None:
@@ -109,20 +124,41 @@ def _check(options: PublishOptions) -> None:
     for option, value in options.items():
         if option in ("key", "message_id"):
             if value is not None and type(value) is not str and not isinstance(value, str):
-                raise ValueError(f"{option}={value!r}: text, or None")
+                raise ValueError(f"{option}={value!r}: text, or None{as_text(value)}")
         elif option == "delay":
             if (type(value) is not float and not isinstance(value, int | float)) or not 0 <= value < 10**9:
-                raise ValueError(f"delay={value!r}: seconds from now, from 0 to less than 1e9 (31 years)")
+                raise ValueError(no_delay(value))
         elif option == "expires":
             if value is not None and (type(value) is bool or not isinstance(value, int | float) or not 0 < value < 1e9):
-                raise ValueError(f"expires={value!r}: seconds from the due time, above 0 and less than 1e9, or None")
+                needed = "seconds from the due time, above 0 and less than 1e9, or None"
+                raise ValueError(f"expires={value!r}: {needed}{as_seconds(value)}")
         elif option == "priority":
             if type(value) is not int and not isinstance(value, int):
                 raise ValueError(f"priority={value!r}: a whole number")
         elif option == "using":
             raise TypeError("using=: a request cannot wait for a commit, because its reply comes only after that")
         elif option not in _KNOWN:
-            raise TypeError(f"a publish has no option {option!r}{near(option, sorted(_KNOWN))}")
+            raise TypeError(f"a publish has no option {option!r}{_proposal(option)}")
+
+
+def no_delay(value: object) -> str:
+    """Return the text of the error for a wrong delay."""
+    return f"delay={value!r}: seconds from now, from 0 to less than 1e9 (31 years){as_seconds(value)}"
+
+
+def _proposal(option: str) -> str:
+    if option in _ELSEWHERE:
+        return f"; {_ELSEWHERE[option]}"
+    return near(option, sorted(_KNOWN))
 
 
 _KNOWN = frozenset(PublishOptions.__annotations__)
+_ELSEWHERE = {
+    "countdown": "here it is called 'delay'",
+    "eta": "write delay=max(0, moment.timestamp() - time.time())",
+    "task_id": "here it is called 'message_id'",
+    "labels": "here it is called 'headers'",
+    "rpc": "to wait for a reply, call request()",
+    **dict.fromkeys(("queue", "topic", "subject", "channel"), "the name is the first argument of app.publish"),
+}
+"""The remedies for options of other frameworks."""

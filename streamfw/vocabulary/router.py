@@ -14,7 +14,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from copy import copy
-from typing import Any, TypeVar, Unpack
+from typing import Any, TypeAlias, TypeVar, Unpack
+from weakref import WeakMethod
 
 import msgspec
 
@@ -25,6 +26,7 @@ from .declaration import Declaration, SubscriberOptions, declare, note_marked, r
 __all__ = ["Router"]
 
 F = TypeVar("F", bound=Callable[..., Any])
+Listener: TypeAlias = Callable[[Callable[..., Any]], None]
 
 
 class Router:
@@ -35,10 +37,17 @@ class Router:
     """
 
     def __init__(self, prefix: str = "", **options: Unpack[SubscriberOptions]) -> None:
+        given: object = prefix
+        if not isinstance(given, str):
+            raise TypeError(
+                f"the first argument of Router is a prefix for names, not {type(given).__name__}: add handlers with "
+                '@router.subscriber("a name"), and other routers with router.include(other)'
+            )
         self.prefix = prefix
         self._options: dict[str, Any] = dict(options)
         self._marked: list[tuple[Callable[..., Any], object, dict[str, Any]]] = []
         self._included: list[Router] = []
+        self._listeners: list[WeakMethod[Listener]] = []
 
     def subscriber(self, source: str | object, /, **options: Unpack[SubscriberOptions]) -> Callable[[F], F]:
         """Mark a function as this router's handler of `source`. See `streamfw.subscriber` for the options."""
@@ -47,6 +56,7 @@ class Router:
         def mark(handler: F) -> F:
             self._marked.append((handler, source, dict(options)))
             note_marked(handler)
+            self._tell(handler)
             return handler
 
         return mark
@@ -54,9 +64,28 @@ class Router:
     def include(self, *routers: Router) -> None:
         """Include the subscribers of `routers`. Raises `ValueError` for a circle."""
         for router in routers:
+            given: object = router
+            if not isinstance(given, Router):
+                raise TypeError(
+                    f"include takes routers, not {type(given).__name__}: add a handler with "
+                    '@router.subscriber("a name"), or give it to App(..)'
+                )
             if router is self or router.reaches(self):
                 raise ValueError(f"{router!r} includes {self!r} already: routers cannot contain each other")
             self._included.append(router)
+            router._listen(self._tell)
+            for declaration in router.declarations():
+                self._tell(declaration.handler)
+
+    def _listen(self, listener: Listener) -> None:
+        """Call the method `listener` with each handler that is added later, here or in an included router. This does
+        not keep the method's object alive."""
+        self._listeners = [*(one for one in self._listeners if one() is not None), WeakMethod(listener)]
+
+    def _tell(self, handler: Callable[..., Any]) -> None:
+        for reference in self._listeners:
+            if (listener := reference()) is not None:
+                listener(handler)
 
     def reaches(self, other: Router) -> bool:
         """Return whether `other` is included here, at any depth."""

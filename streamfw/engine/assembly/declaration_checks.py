@@ -12,6 +12,10 @@ from streamfw.codec import Codec
 from streamfw.contracts.limits import Limit, limits_of
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.outcome import Backoff, DeadLetter, Drop, Outcome
+from streamfw.util.advice import as_seconds
+from streamfw.util.bytecode import returns_only_none
+from streamfw.util.functions import name_of
+from streamfw.util.refusal import is_callable
 from streamfw.vocabulary.declaration import Batch, Declaration, SharedCommit, SubscriberOptions
 
 __all__ = ["codec_mistake", "middleware_mistakes", "option_mistakes"]
@@ -30,12 +34,25 @@ ELSEWHERE = {
     "dlq": "dead_letter", "dead_letter_queue": "dead_letter", "batch_size": "batch",
     "max_tasks_per_child": "jobs_per_process",
     "expires": "max_age", "ttl": "max_age",
+    "time_limit": "timeout", "soft_time_limit": "timeout", "rate_limit": "limit", "autoretry_for": "on_error",
+    "retry_on_error": "attempts", "retry_backoff": "backoff", "default_retry_delay": "backoff",
 }  # fmt: skip
 """Options under the names that other frameworks have for them."""
 NAMES = frozenset({"name", "queue", "topic", "subject", "channel", "exchange", "stream", "routing_key"})
+ACKNOWLEDGING = frozenset({"no_ack", "auto_ack", "auto_commit", "ack_policy", "acks_late"})
+WITHOUT_OPTION = {
+    "bind": "for the facts of a delivery, the handler takes a parameter `message: Message`",
+    "filter": "a subscriber gets every message of its name, so return early from the handler, or use several names",
+    "schedule": 'mark periodic work with @cron("0 3 * * *") or @every(minutes=5)',
+}
+"""Options of other frameworks that need no option here, each with its remedy."""
 
 
 def _proposal(option: str) -> str:
+    if option in ACKNOWLEDGING:
+        return "; a message is acknowledged when its handler returns, and retried if the handler raises: remove it"
+    if option in WITHOUT_OPTION:
+        return f"; {WITHOUT_OPTION[option]}"
     if option in NAMES:
         return '; the name is the first argument: @subscriber("orders")'
     if option in ELSEWHERE:
@@ -52,7 +69,8 @@ def _names(d: Declaration) -> Iterator[tuple[str, str]]:
     for name in d.unknown:
         yield name, f"there is no such option{_proposal(name)}"
     if not d.name:
-        yield "source", f"{d.source!r} is neither a name nor a source object with a name"
+        advice = "; put one @subscriber per name above the function" if isinstance(d.source, list | tuple | set) else ""
+        yield "source", f"{d.source!r} is neither a name nor a source object with a name{advice}"
 
 
 def _texts(d: Declaration) -> Iterator[tuple[str, str]]:
@@ -85,7 +103,7 @@ def _numbers(d: Declaration) -> Iterator[tuple[str, str]]:
         yield "durations", f"{durations!r} is neither True nor False"
     for option, seconds in (("timeout", d.timeout), ("max_age", d.max_age)):
         if seconds is not None and not _is_seconds(seconds):
-            yield option, f"{seconds!r} is not a number of seconds above zero"
+            yield option, f"{seconds!r} is not a number of seconds above zero{as_seconds(seconds)}"
 
 
 def _is_seconds(value: object) -> bool:
@@ -155,10 +173,11 @@ def _rule_mistakes(rules: object) -> Iterator[str]:
         return
     for kind, rule in rules.items():
         if not (isinstance(kind, type) and issubclass(kind, BaseException)):
-            yield f"{kind!r} is not a type of exception"
+            advice = "; give each type a rule of its own" if isinstance(kind, tuple) else ""
+            yield f"{kind!r} is not a type of exception{advice}"
         if isinstance(rule, type) and not issubclass(rule, Outcome):
             yield f"{rule!r} is no outcome (Ack, Retry, Drop, DeadLetter)"
-        elif not (callable(rule) or isinstance(rule, Outcome)):
+        elif not (is_callable(rule) or isinstance(rule, Outcome)):
             yield f"{rule!r} is neither an outcome nor a function that gives one"
 
 
@@ -175,12 +194,24 @@ def middleware_mistakes(middleware: object) -> Iterable[str]:
         yield f"{middleware!r} is not a list of middleware: put it in brackets"
         return
     for layer in middleware:
-        if not callable(layer):
+        if not is_callable(layer):
             yield f"{layer!r} is not a function"
         elif isinstance(layer, type) and not hasattr(layer, "__await__"):
             yield f"{layer.__name__} is a class, and an instance is needed: write {layer.__name__}(..)"
         elif not _takes_two(layer):
             yield f"{getattr(layer, '__qualname__', layer)} does not take (message, call_next)"
+        elif _takes_call_next_first(layer):
+            yield f"{name_of(layer)} takes call_next first: swap its parameters, to (message, call_next)"
+        elif returns_only_none(layer):
+            yield f"{name_of(layer)} returns nothing to await: write `async def`, and `return await call_next(message)`"
+
+
+def _takes_call_next_first(layer: Any) -> bool:
+    """Return whether middleware has its parameters in the order of FastStream."""
+    try:
+        return next(iter(inspect.signature(layer).parameters), None) == "call_next"
+    except ValueError:  # it has no signature
+        return False
 
 
 def _takes_two(layer: Any) -> bool:

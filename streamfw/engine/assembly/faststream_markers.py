@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import logging
 from collections.abc import Iterator
 from typing import Any, Final, get_args
 
@@ -37,6 +38,8 @@ def _replacement(name: str) -> str:
 def faststream_mistake(name: str, hint: object, default: object = None) -> str | None:
     """Return the error for a parameter that has a marker or a class of FastStream, or None."""
     advice = _advice(name, hint, default)
+    if advice is None and hint is logging.Logger:
+        advice = _INSTEAD["logger"]
     return advice and f"parameter {name!r}: only FastStream can fill it: {advice}"
 
 

@@ -53,11 +53,11 @@ class ParameterReader:
     - `headers`: local variables of the call, each with the name of the function that reads its value from the headers.
     - `body`: the name and annotation of the parameter that takes the body. `further_bodies` are other parameters
       without a marker, which is a mistake.
-    - `foreign`: the errors from `foreign_mistake`. They apply only if there are `further_bodies`, because a codec may
-      be able to decode the body into a single such parameter.
+    - `foreign`: the errors from `foreign_mistake`. They are reported only if there are `further_bodies`. If just one
+      parameter has no marker, it takes the body, and a codec may be able to decode the body into its type.
     - `dependent`: the parameters with ``Depends``, with their annotations. They have no argument yet.
 
-    `Compiled` describes the attributes that it takes over.
+    The attributes that are copied into `Compiled` are described there.
     """
 
     def __init__(
@@ -137,7 +137,8 @@ class ParameterReader:
         if self.foreign:
             for mistake in self.foreign:
                 self.error(mistake)
-            self.body = None  # It may be one of these parameters, which must not be reported again as undecodable.
+            # The body's parameter may be among those just reported. It must not be reported again as undecodable.
+            self.body = None
             return
         *others, last = map(repr, (self.body[0], *self.further_bodies))
         self.error(
@@ -155,7 +156,10 @@ class ParameterReader:
         """Read a parameter of the handler or of a provider. Return False if nothing says where its value comes from."""
         name = parameter.name
         if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD, parameter.POSITIONAL_ONLY):
-            self.error(f"parameter {name!r}: *args, **kwargs and positional-only parameters cannot be filled")
+            why = f"parameter {name!r}: *args, **kwargs and positional-only parameters cannot be filled"
+            if parameter.kind is parameter.VAR_POSITIONAL:
+                why += "; if this is the function of a decorator, put @functools.wraps(the handler) above it"
+            self.error(why)
             return True
         if parameter.kind is parameter.KEYWORD_ONLY:
             self.keyword_only.add(name)
@@ -186,7 +190,10 @@ class ParameterReader:
             return
         name = parameter.name
         if hint is Parameter.empty:
-            self.error(f"parameter {name!r} has no annotation, so nobody knows how to fill it")
+            remedy = "annotate it with the type of the body, such as a class or dict"
+            if name == "self":
+                remedy = "a handler is a function without `self`, and `message: Message` has the facts of a delivery"
+            self.error(f"parameter {name!r} has no annotation, so nobody knows how to fill it: {remedy}")
         elif (mark := _bare_marker(hint)) is not None:
             self.error(f"parameter {name!r}: {mark} goes beside its type, {name}: Annotated[<its type>, {mark}]")
         elif self.batch and self.body is not None and _is_messages(hint) != _is_messages(self.body[1]):

@@ -13,6 +13,7 @@ import inspect
 import pickle
 import sys
 from collections.abc import Callable, Iterator, Mapping
+from numbers import Real
 from typing import Any
 
 from streamfw.brokerkit.private.django import under_django_tests
@@ -25,6 +26,7 @@ from streamfw.engine.runtime.offload.dispatch import Offload
 from streamfw.engine.runtime.offload.target import Target
 from streamfw.message import Message
 from streamfw.orm.base import on_loan
+from streamfw.util.advice import as_seconds
 from streamfw.util.functions import Place, is_async, place_of
 from streamfw.vocabulary.declaration import Declaration
 
@@ -42,7 +44,7 @@ __all__ = [
 
 
 def offload_mistakes(given: Mapping[str, object]) -> Iterator[tuple[str, str]]:
-    """Return the mistakes in an app's options for threads, processes, the watchdog and stalls."""
+    """Return the mistakes in an app's options for threads, processes, the watchdog, stalls and the drain."""
     for option in ("threads", "processes"):
         most = given.get(option, 1)
         if not isinstance(most, int) or isinstance(most, bool) or most < 1:
@@ -50,7 +52,10 @@ def offload_mistakes(given: Mapping[str, object]) -> Iterator[tuple[str, str]]:
     for option in ("watchdog", "stall_timeout"):
         seconds = given.get(option)
         if seconds is not None and (not isinstance(seconds, int | float) or not 0 <= seconds < 10**9):
-            yield option, f"{seconds!r} is no number of seconds"
+            yield option, f"{seconds!r} is no number of seconds{as_seconds(seconds)}"
+    drain_timeout = given.get("drain_timeout", 0)
+    if not isinstance(drain_timeout, Real):
+        yield "drain_timeout", f"{drain_timeout!r} is no number of seconds{as_seconds(drain_timeout)}"
 
 
 def placement_mistakes(d: Declaration, codec: Codec, settings: Settings) -> Iterator[str]:

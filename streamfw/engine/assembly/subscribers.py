@@ -26,6 +26,7 @@ from .compiled import Compiled
 from .components import each_inbox_once
 from .declaration_checks import option_mistakes
 from .findings import Findings
+from .handler_warnings import handler_warnings
 from .handlers import HandlerCompiler
 from .honoured import unhonoured
 from .job_use import is_finished
@@ -51,7 +52,7 @@ class _Resolved(NamedTuple):
 
 
 class SubscriberBuilder:
-    """Builds the subscribers of one app. `schedules` has the periodic work among those that it has built."""
+    """Builds the subscribers of one app. `schedules` collects the schedule of each periodic handler that it builds."""
 
     def __init__(self, services: Services, selection: Selection, handlers: HandlerCompiler, findings: Findings) -> None:
         self._services = services
@@ -76,6 +77,7 @@ class SubscriberBuilder:
         d = self._selection.checked(declared)
         if isinstance(d.source, Schedule):
             findings.wrong_subscriber(d, *schedule_mistakes(d.source, d.broker, services.brokers))
+            findings.warn(*(f"{d.where}: {text}" for text in d.source.warnings()))
             self.schedules.append(self.schedule_of(d, d.source))
             d = as_subscriber(d, d.source, self.schedules[-1].name)
         broker = self._broker_of(d)
@@ -98,7 +100,7 @@ class SubscriberBuilder:
         findings.wrong_subscriber(d, *services.transactions.parameter_mistakes(d, compiled))
         if len(findings.errors) > errors_before:
             return None
-        findings.warn(*_warnings(d))
+        findings.warn(*_warnings(d), *handler_warnings(d, compiled, self._middleware_of(d)))
         if d.handler not in services.relays:
             findings.warn(*wildcard_warnings(d, broker))
         return self._assemble(resolved, compiled)
@@ -113,8 +115,8 @@ class SubscriberBuilder:
             return None
         if isinstance(d.source, Schedule):
             d = msgspec.structs.replace(d, source=self.schedule_of(d, d.source).name)
-        # Only the group matters here, and a transaction does not change the group. The broker could wrongly refuse a
-        # transaction that the store would supply.
+        # Only the group matters here, and a transaction does not change the group. So the transaction is left out: the
+        # broker might refuse it, although the app's store would supply it.
         d = msgspec.structs.replace(d, transactional=False, commit=None)
         subscription = SubscriptionDraft(d, self._services).subscription
         unusable = "; ".join(self._services.brokers[d.broker].mistakes(subscription)) or None
@@ -135,9 +137,10 @@ class SubscriberBuilder:
         return self._services.brokers.get(name)
 
     def _resolve(self, d: Declaration, broker: Broker, names_broker: bool) -> _Resolved:
-        """Decide where the transaction runs and who keeps the limits.
+        """Decide on which broker the transaction runs, and how the limits are enforced.
 
-        `names_broker` says that the code gives ``transactional=`` a broker's name, which the store must not replace.
+        `names_broker` says that the code gives ``transactional=`` a broker's name. The transaction then stays on that
+        broker, and is never moved to the app's store.
         """
         services = self._services
         draft = SubscriptionDraft(d, services)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -9,11 +10,14 @@ from streamfw.broker import Connection
 from streamfw.brokerkit.store.naming import SET_STORE
 from streamfw.contracts.unique import UniqueMessages
 from streamfw.errors import Unsupported
+from streamfw.util.advice import as_text
 
 from .destination import Destination
 from .targets import Targets
 
 __all__ = ["change_waiting"]
+
+logger = logging.getLogger("streamfw")
 
 
 async def change_waiting(
@@ -28,6 +32,7 @@ async def change_waiting(
     message was found. Either `message_id` or `unique_key` names the message."""
     if (message_id is None) == (unique_key is None):
         raise ValueError("which message? Give message_id= or unique_key=")
+    message_id, unique_key = _as_text("message_id", message_id), _as_text("unique_key", unique_key)
     if destination.routes and (table := destination.routes.table_of(name)) is not None:
         raise Unsupported(f"the messages of {name!r} are rows of table {table.table!r}: change them with SQL")
 
@@ -45,3 +50,15 @@ async def change_waiting(
     if destination.has_unique:
         found |= await change_on(await targets.connected())(name, message_id=message_id, unique_key=unique_key)
     return found
+
+
+def _as_text(option: str, value: object) -> str | None:
+    """Return `value` as text.
+
+    Another type causes a warning and no error, because some databases accept a number or a UUID and convert it
+    themselves.
+    """
+    if value is None or isinstance(value, str):
+        return value
+    logger.warning("cancel and reschedule take text as %s=, not %s%s", option, type(value).__name__, as_text(value))
+    return value.decode(errors="replace") if isinstance(value, bytes) else str(value)

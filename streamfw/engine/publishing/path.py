@@ -17,6 +17,7 @@ from streamfw.engine.runtime.reachability import Reachability
 from streamfw.errors import Duplicate, PublishError, Rejected, Unavailable
 from streamfw.jobs.sending import Sender
 from streamfw.message import IfWaiting, Outgoing, Placed, Unique
+from streamfw.util.advice import no_seconds
 from streamfw.vocabulary.middleware import NextPublish, PublishMiddleware
 from streamfw.vocabulary.payloads import check_payloads
 from streamfw.vocabulary.publish_options import PublishOptions
@@ -70,7 +71,7 @@ class PublishPath:
         self.transmitter = Transmitter(destination, targets, reachability, preparer.check, middleware, around, timed)
         self._jobs = jobs
 
-        # The methods of the parts are offered as they are, because a method that only delegates would cost a call.
+        # The parts' bound methods become attributes here, because a method that only delegates would cost a call.
         self.check = preparer.check
         self.one_of_many = preparer.one_of_many
         self.send = self.transmitter.send
@@ -105,6 +106,8 @@ class PublishPath:
         """See `App.publish_unique`."""
         if not key or not isinstance(key, str):
             raise ValueError(f"unique_key={key!r}: text is needed, and it is not empty")
+        if type(window) is not float and not hasattr(window, "__float__"):
+            raise no_seconds("window=", window)
         if if_waiting not in ("keep", "replace", "reject") or not 0 <= window < 10**9:
             raise ValueError(f"if_waiting={if_waiting!r}, window={window!r}: keep, replace or reject, and seconds")
         using = options.pop("using", None)
@@ -128,7 +131,7 @@ class PublishPath:
         self, name: str, payloads: Iterable[Any], key_of: Callable[[Any], str | None] | None, options: PublishOptions
     ) -> list[str | PublishError]:
         """See `Publisher.publish_many`."""
-        if type(payloads) is not list:  # a list is always right, and this saves it a call
+        if type(payloads) is not list:  # a list always passes the check, so the call is saved
             check_payloads("publish_many", name, payloads)
         using = options.pop("using", None)
         unit = None if using is None else self.caller_transaction(using)

@@ -1,17 +1,20 @@
-"""Publishes requests and replies. `replies` explains how a reply finds its request."""
+"""Publishes requests and replies. The module `replies` explains how a reply finds its request."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from numbers import Real
 from typing import Any, Unpack
 
 from streamfw.broker import REPLY_PREFIX
 from streamfw.codec import Codec, decoded
 from streamfw.codec.pydantic_bodies import complaint
 from streamfw.codec.twice import encoded_twice
+from streamfw.contracts.slot import SLOT
 from streamfw.engine.runtime.reachability import Reachability
-from streamfw.errors import CodecUnavailable, DecodeError
+from streamfw.errors import CodecUnavailable, DecodeError, ReplyTimeout
 from streamfw.message import Headers
+from streamfw.util.advice import no_seconds
 from streamfw.vocabulary.middleware import NextPublish
 from streamfw.vocabulary.publish_options import PublishOptions
 
@@ -47,6 +50,8 @@ class Requester:
     ) -> object:
         """Publish, and wait at most `timeout` seconds for the reply. Raises `ReplyTimeout`, `PublishError`,
         `Unsupported`, or `DecodeError` if the reply has another type than `reply`."""
+        if type(timeout) is not float and type(timeout) is not int and not isinstance(timeout, Real):
+            raise no_seconds(f"the timeout of the request to {name!r}", timeout)
         if self._reachability.arrival is not None:  # waiting for a broker that is away counts towards the timeout
             timeout -= await self._reachability.arrival.wait(timeout)
         await self._targets.connected(wait=False)
@@ -55,7 +60,11 @@ class Requester:
             decode = self._decoders[reply] = self._codec.decoder(reply)
         message = self._preparer.message(name, payload, options)
         message.at_once = True  # in a transaction, the request would not leave until its caller has stopped waiting
-        answer = await self._inbox().ask(self._send, message, timeout, f"the request to {name!r}")
+        try:
+            answer = await self._inbox().ask(self._send, message, timeout, f"the request to {name!r}")
+        except ReplyTimeout as unanswered:
+            unanswered.args = (f"{unanswered}: {_why_unanswered(name)}",)
+            raise
         try:
             value: object = decoded(decode, answer.body)
         except CodecUnavailable:
@@ -71,3 +80,14 @@ class Requester:
         message.kept = not address.startswith(REPLY_PREFIX)
         message.is_reply = True
         await self._send(message)
+
+
+def _why_unanswered(name: str) -> str:
+    """Return where to look for the reason why a request to `name` got no reply."""
+    slot = SLOT.get(None)
+    if slot is not None and any(message.name == name for message in slot.messages):
+        return (
+            "this handler waits for its own subscriber, which needs another free worker: call the function directly, "
+            "or raise workers="
+        )
+    return "see that an app subscribes to this name, and read its log, because a handler that fails sends no reply"

@@ -19,8 +19,18 @@ __all__ = ["log_unawaited_publishes"]
 
 logger = logging.getLogger("streamfw")
 _HOOK: Final = "_warn_unawaited_coroutine"  # CPython looks it up in `warnings` for each coroutine
-_METHODS: Final = ("publish", "publish_many", "publish_unique", "request", "forward", "cancel", "reschedule")
-_MODULES: Final = ("streamfw.app.application", "streamfw.engine.publishing.publisher")
+_METHODS: Final = (
+    "publish",
+    "publish_many",
+    "publish_unique",
+    "publish_all",
+    "request",
+    "forward",
+    "cancel",
+    "reschedule",
+    "fire",
+)
+_MODULES: Final = ("streamfw.app.application", "streamfw.engine.publishing.publisher", "streamfw.jobs.component")
 
 
 @cache

@@ -60,6 +60,10 @@ class Schedule(ABC):
             found.append(f"name={self.identity!r}: letters, digits, '_' and '-' are needed")
         return found
 
+    def warnings(self) -> list[str]:
+        """Return what is valid, but probably not meant."""
+        return []
+
 
 class Every(Schedule):
     """At a constant interval in seconds. The first firing is one interval after the schedule was first used."""
@@ -171,4 +175,24 @@ class Cron(Schedule):
                 self.after(0.0)
             except (CronSimError, StopIteration) as error:
                 found.append(f"{self.expression!r} is no cron expression: {error or 'it is never due'}")
+        return found
+
+    def warnings(self) -> list[str]:
+        """See `Schedule.warnings`."""
+        fields = self.expression.split()[-5:]
+        if len(fields) < 5:
+            return []
+        found: list[str] = []
+        minute, hour = fields[:2]
+        if minute == "*" and re.fullmatch(r"(\*/)?\d+", hour):
+            found.append(
+                f"{self.expression!r} is due in every minute of its hours: write 0 for the minute, or 0-59 if you mean "
+                "each minute"
+            )
+        for field, unit, count in ((minute, "minutes", 60), (hour, "hours", 24)):
+            if (step := re.fullmatch(r"\*/(\d+)", field)) and int(step[1]) > count:
+                found.append(
+                    f"{self.expression!r} is due every {count} {unit}, because cron counts only so far: write "
+                    f"@every({unit}={step[1]})"
+                )
         return found

@@ -1,0 +1,84 @@
+"""Finds code that makes an outcome and then loses it, so that a message is acknowledged although it has failed.
+
+Nothing shows that while the app runs. So the build reads the bytecode, which costs a message nothing. It sees only
+outcomes that the handler itself names, and its findings are warnings.
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+from collections.abc import Callable, Iterator, Sequence
+from itertools import pairwise
+from types import FunctionType, ModuleType
+from typing import Any, NamedTuple
+
+from streamfw.outcome import DeadLetter, Drop, Retry
+from streamfw.util.bytecode import returns_only_constants, span_of
+from streamfw.util.functions import function_of, name_of
+
+__all__ = ["lost_outcomes"]
+
+_NOT_ACK = (Retry, Drop, DeadLetter)
+
+
+class _Use(NamedTuple):
+    """An outcome in a function's code. `then` is the name of the instruction that takes the outcome."""
+
+    outcome: str
+    line: int
+    then: str
+
+
+def lost_outcomes(handler: Callable[..., Any], middleware: Sequence[Callable[..., Any]]) -> Iterator[str]:
+    """Yield a warning for each way in which an outcome of `handler` is lost, in it or in its `middleware`."""
+    function = inspect.unwrap(function_of(handler))
+    function = getattr(function, "__func__", function)
+    if not isinstance(function, FunctionType):
+        return
+    uses = list(_uses(function))
+    for use in uses:
+        if use.then == "POP_TOP":
+            yield (
+                f"{use.outcome} in line {use.line} is neither raised nor returned, so it has no effect and the message "
+                "is acknowledged: write `raise` before it"
+            )
+    returned = [use for use in uses if use.then == "RETURN_VALUE"]
+    for layer in middleware:
+        if returned and returns_only_constants(layer):
+            yield (
+                f"it returns {returned[0].outcome}, but the middleware {name_of(layer)} does not return what call_next "
+                "returns, so the message is acknowledged instead: write `return await call_next(message)`"
+            )
+
+
+def _uses(function: FunctionType) -> Iterator[_Use]:
+    """Yield each place where `function` names or calls an outcome other than `Ack`."""
+    if not any(_is_outcome(value) or _is_ours(value) for value in _globals_named_by(function)):
+        return  # Most handlers name no outcome, and reading their instructions would slow the build down.
+    steps = list(dis.get_instructions(function))
+    outcomes: dict[tuple[int, int], str] = {}  # by the line and column where the expression starts
+    for step, following in pairwise(steps):
+        value = function.__globals__.get(step.argval) if step.opname == "LOAD_GLOBAL" else None
+        if _is_ours(value) and following.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+            value = next((kind for kind in _NOT_ACK if kind.__name__ == following.argval), None)
+        if isinstance(value, type) and _is_outcome(value):
+            outcomes[span_of(step)[0]] = value.__name__
+    for step, following in pairwise(steps):
+        start = span_of(step)[0]
+        if start in outcomes and step.opname.startswith(("CALL", "LOAD_GLOBAL")):
+            yield _Use(outcomes[start], start[0], following.opname)
+
+
+def _globals_named_by(function: FunctionType) -> list[object]:
+    return [function.__globals__.get(name) for name in function.__code__.co_names]
+
+
+def _is_outcome(value: object) -> bool:
+    # `isinstance` would ask the value for its class, which makes a lazy object load.
+    return issubclass(type(value), type) and any(kind in _NOT_ACK for kind in getattr(value, "__mro__", ()))
+
+
+def _is_ours(value: object) -> bool:
+    """Return whether `value` is the module `streamfw`."""
+    return type(value) is ModuleType and value.__name__ == "streamfw"

@@ -1,0 +1,29 @@
+"""Remedies for a value of the wrong type. Each is the end of an error's text, and is empty if there is no advice."""
+
+from __future__ import annotations
+
+from datetime import datetime, timedelta
+
+__all__ = ["as_seconds", "as_text", "no_seconds"]
+
+
+def as_seconds(*values: object) -> str:
+    """Say how the first duration or point in time among `values` becomes a number of seconds."""
+    for value in values:
+        if isinstance(value, timedelta):
+            return "; write .total_seconds() after the timedelta"
+        if isinstance(value, datetime):
+            return "; for a point in time, write max(0, moment.timestamp() - time.time())"
+    return ""
+
+
+def no_seconds(parameter: str, value: object) -> TypeError:
+    """Return the error for a `parameter` that takes seconds, and has got no number."""
+    return TypeError(f"{parameter} takes a number of seconds, not {type(value).__name__}{as_seconds(value)}")
+
+
+def as_text(value: object) -> str:
+    """Say how `value` becomes text."""
+    if isinstance(value, bytes | bytearray):
+        return "; write .decode() after the bytes"
+    return "; write str(..) around it"
