@@ -218,8 +218,9 @@ def _function(target: Target) -> Callable[..., Any]:
 def _done(functions: list[Callable[..., Any]], job: bytes) -> bytes:
     """Do one job. Return its pickled result or error."""
     try:
-        call: tuple[int, tuple[Any, ...], dict[str, Any], tuple[str, list[str]] | None] = pickle.loads(job)
-        number, args, kwargs, handler_process.WORK = call
+        number, args, kwargs, *work = pickle.loads(job)
+        if work:  # a parent of release 0.4.0, which was upgraded while it runs, does not name the message
+            handler_process.WORK = work[0]
         with around_call():
             result: object = functions[number](*args, **kwargs)
     except BaseException as error:  # also SystemExit, which the parent raises
