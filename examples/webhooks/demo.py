@@ -21,8 +21,8 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
 from streamfw import App, Message
+from streamfw.administration import Administration
 from streamfw.broker import DeadLetters, Subscription
-from streamfw.contracts.administration import Administration
 
 from .report import Report, make_report
 from .sqlite_store import open_sqlite_store

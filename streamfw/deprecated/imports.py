@@ -68,7 +68,6 @@ _MODULES: Final = {
 """Modules that are gone, and the modules that have their names now."""
 
 _MOVED: Final = {
-    "streamfw.administration": "streamfw.contracts.administration",
     "streamfw.bodies": "streamfw.codec",
     "streamfw.bodies.annotations": "streamfw.codec.type_hints",
     "streamfw.brokerkit.addresses": "streamfw.util.addresses",
@@ -120,7 +119,6 @@ _MOVED: Final = {
 """Modules and folders that have moved as a whole. The longest old path that fits decides."""
 
 _IN_MANUALS: Final = {
-    "streamfw.administration",
     "streamfw.inbox.marks",
     "streamfw.limit",
     "streamfw.outbox.relay_registry",
@@ -139,6 +137,9 @@ _IN_MANUALS: Final = {
     "streamfw.unique",
 }
 """Old paths that the manual of a release taught. They give no warning."""
+
+_QUIET: Final = {*_IN_MANUALS, "streamfw.runtime.offload.child"}
+"""Also the module that a running process of an earlier release names when it starts a child."""
 
 _NAMES: Final = {
     "streamfw": {
@@ -198,6 +199,8 @@ def homes_of(module: str) -> list[str]:
 def moved(module: str, name: str, stacklevel: int = 3) -> Any:
     """Return what `name` was in `module`, for its ``__getattr__``. Raises `AttributeError`."""
     old = f"{module}.{name}"
+    if any(path == old or path.startswith(f"{old}.") for path in _IN_MANUALS):  # as in ``streamfw.store.jobs.JobStore``
+        return import_module(old)
     if old in _REMOVED:
         warn(old, _REMOVED[old], stacklevel)
         return getattr(import_module("streamfw.app.deprecated"), name)
@@ -208,7 +211,7 @@ def moved(module: str, name: str, stacklevel: int = 3) -> Any:
     for new in [_RENAMED[old]] if old in _RENAMED else [f"{home}.{name}" for home in homes]:
         home, _, new_name = new.rpartition(".")
         if not name.startswith("__") and hasattr(import_module(home), new_name):
-            if module not in _IN_MANUALS:
+            if module not in _QUIET:
                 warn(old, new, stacklevel)
             return getattr(sys.modules[home], new_name)
     raise AttributeError(f"module {module!r} has no attribute {name!r}")
@@ -244,7 +247,12 @@ class _Finder:
         return None
 
     def exec_module(self, module: ModuleType) -> None:
-        keep_names(module.__name__)
+        name = module.__name__
+        homes = homes_of(name)
+        if name in _IN_MANUALS and len(homes) == 1:
+            sys.modules[name] = import_module(homes[0])  # the module itself, so that a patch of it takes effect
+        else:
+            keep_names(name)
 
 
 def install() -> None:

@@ -1,5 +1,9 @@
 """The inbox: handles each message once, although brokers deliver some of them twice."""
 
+from streamfw.deprecated.imports import keep_names
+
 from .inbox import Inbox, InboxMode
 
 __all__ = ["Inbox", "InboxMode"]
+
+keep_names(__name__)

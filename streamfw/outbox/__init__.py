@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from streamfw.deprecated.imports import keep_names
+
 from .outbox import Outbox
 from .tracked import Tracked
 
 __all__ = ["Outbox", "Tracked"]
+
+keep_names(__name__)

@@ -6,6 +6,8 @@ Of later releases, only the public names keep their paths. `test_programs` check
 import ast
 import importlib
 import re
+import subprocess
+import sys
 
 import pytest
 
@@ -79,3 +81,37 @@ def test_the_contracts_that_the_manual_named_import_without_a_warning(release):
         exported = {}
         exec(f"from {module} import *", exported)
         assert len(exported) > 1
+
+
+def test_the_paths_of_the_manual_work_in_every_form_of_import():
+    code = """import streamfw.inbox, streamfw.outbox, streamfw_postgres
+from streamfw import App
+from streamfw.store import transactions
+from streamfw.sqs import contracts
+streamfw.limit.RateStore, streamfw.store.jobs.JobStore, streamfw.inbox.marks.MarkStore
+streamfw.outbox.relay_registry.RelayStore
+assert transactions is streamfw.contracts.store.transactions"""
+    subprocess.run([sys.executable, "-W", "error", "-c", code], check=True)
+
+
+UPGRADED_WHILE_RUNNING = """
+import asyncio, sys
+from streamfw import App, subscriber
+from streamfw.runtime.offload import processes
+from doubling import double
+
+async def main():
+    async with App(subscriber("numbers", run_in="process", attempts=1)(double), broker="memory://").running() as app:
+        print(await app.request("numbers", 21, int, timeout=100))
+
+sys.path[:] = [entry for entry in sys.path if not entry.endswith("packages") or "site-" in entry or "dist-" in entry]
+asyncio.run(main())
+"""
+
+
+@only("2c68d70f")
+def test_a_running_release_can_start_children_after_an_upgrade(release):
+    """The parent has the release's modules. Its children find today's, because the release has left its path."""
+    handler = "import streamfw\ndef double(number: int) -> int:\n    assert streamfw.__version__\n    return 2 * number"
+    (release.folder / "doubling.py").write_text(handler)
+    assert release.then("-c", UPGRADED_WHILE_RUNNING) == "42\n"
