@@ -16,7 +16,7 @@ USUAL: Final = "others"
 _OWN_TABLES: Final = "the handler writes to the broker's database, so the handler's tables must be there"
 DIFFERENCES: Final[Mapping[str, Mapping[str, str]]] = {
     "setup": {
-        "postgres": "run `streamfw postgres migrate` once",
+        "postgres": "run `streamfw postgres migrate` once, unless the server is embedded",
         "kafka": "topics must exist, also those for dead letters, unless create_topics is set",
         "amqp": "a declared queue cannot change, so changing ordered_by= or dead_letter= needs a new name",
         USUAL: "none",
