@@ -131,7 +131,7 @@ class Ledger:
     async def result(self, id: str, kind: TypeForm[R], *, timeout: float | None = 30.0) -> R: ...
     async def result(self, id: str, kind: object, *, timeout: float | None = 30.0) -> object:
         """Wait for a job, and return what its handler returned."""
-        if timeout is not None and type(timeout) is not float and not hasattr(timeout, "__float__"):
+        if timeout is not None and type(timeout) not in (int, float) and not hasattr(timeout, "__float__"):
             raise no_seconds("the timeout of result()", timeout)
         decode, loop = JsonCodec().decoder(kind), asyncio.get_running_loop()
         began, pause = loop.time(), _PAUSES[0]

@@ -57,7 +57,7 @@ def returns_only_none(function: Callable[..., Any]) -> bool:
             if following.is_jump_target:  # The value may come from elsewhere, as in `return a if b else None`.
                 return False
             results.append(step)
-    return bool(results) and all(step.opname.endswith("_CONST") and step.argval is None for step in results)
+    return bool(results) and all("_CONST" in step.opname and step.argrepr == "None" for step in results)
 
 
 def _async_code(function: Callable[..., Any]) -> CodeType | None:

@@ -106,7 +106,7 @@ class PublishPath:
         """See `App.publish_unique`."""
         if not key or not isinstance(key, str):
             raise ValueError(f"unique_key={key!r}: text is needed, and it is not empty")
-        if type(window) is not float and not hasattr(window, "__float__"):
+        if type(window) not in (int, float) and not hasattr(window, "__float__"):
             raise no_seconds("window=", window)
         if if_waiting not in ("keep", "replace", "reject") or not 0 <= window < 10**9:
             raise ValueError(f"if_waiting={if_waiting!r}, window={window!r}: keep, replace or reject, and seconds")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from numbers import Real
 from typing import Any, Unpack
 
 from streamfw.broker import REPLY_PREFIX
@@ -50,7 +49,7 @@ class Requester:
     ) -> object:
         """Publish, and wait at most `timeout` seconds for the reply. Raises `ReplyTimeout`, `PublishError`,
         `Unsupported`, or `DecodeError` if the reply has another type than `reply`."""
-        if type(timeout) is not float and type(timeout) is not int and not isinstance(timeout, Real):
+        if type(timeout) not in (int, float) and not hasattr(timeout, "__float__"):
             raise no_seconds(f"the timeout of the request to {name!r}", timeout)
         if self._reachability.arrival is not None:  # waiting for a broker that is away counts towards the timeout
             timeout -= await self._reachability.arrival.wait(timeout)
