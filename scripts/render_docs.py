@@ -260,7 +260,8 @@ A suspect waits up to 30 s for running handlers. The other subscribers are then 
 sends a request, or has run for 30 s. If the process dies after that, they wait up to 5 minutes next time.
 
 If a suspect can never be alone, crashes count against it from its fourth delivery beyond `attempts`. Crashes after
-those 5 minutes count from the seventh. In own tables, both count from the first.
+those 5 minutes count from the seventh. In own tables, both kinds of crash count from the first delivery
+beyond `attempts`.
 
 On Kafka, a message far behind the committed offset takes more crashes. Each crash also slows fast handlers, for up
 to 2,000 commits or 200 per partition. On RabbitMQ,
@@ -455,6 +456,7 @@ CLI = """\
 
 The command `streamfw` needs the extra `cli`. `streamfw COMMAND --help` explains each option. The exit code is 0 for
 success, 1 for an error, 2 for a wrong command line, and 130 after a second signal.
+`streamfw --install-completion` adds completion to your shell.
 
 `--broker URL` replaces the configured broker, and `--app MODULE:APP` uses the brokers and queues of an app.
 A command takes both, unless its line below shows otherwise. {neither} take neither. With both, a command changes

@@ -18,7 +18,7 @@ import msgspec
 from streamfw.errors.commits import refusal_behind
 from streamfw.errors.publishes import lacks_right, never_succeeds
 from streamfw.errors.tracebacks import place_of, summary_of, traceback_of
-from streamfw.errors.unawaited import ACCEPTED, check_awaited
+from streamfw.errors.unawaited import ACCEPTED, blame_for_missing_await, check_awaited
 
 from .errors import (
     Blocked,
@@ -231,6 +231,7 @@ class Policy:
     - `told`: called for each outcome other than `Ack`, with the message, the error (None if the handler asked for the
       outcome), the outcome, and whether a rule decided.
     - `tracebacks`: whether dead letters keep the traceback of their error.
+    - `handler`: the function that is named as the place of a missing ``await``.
 
     `suspects`: the ids of messages whose batch has asked for something impossible. They are retried, each one alone.
     """
@@ -238,6 +239,7 @@ class Policy:
     __slots__ = (
         "_backoff",
         "_dead_letter",
+        "_handler",
         "_held_up",
         "_rules",
         "_told",
@@ -255,7 +257,9 @@ class Policy:
         dead_letter: bool = True,
         told: Callable[[Message, BaseException | None, Outcome, bool], None] | None = None,
         tracebacks: bool = True,
+        handler: Callable[..., Any] | None = None,
     ) -> None:
+        self._handler = handler
         self.attempts = attempts
         self.suspects: set[str] = set()
         self._told, self._tracebacks = told, tracebacks
@@ -273,6 +277,8 @@ class Policy:
             return self._limited(message, result, None)
         if not isinstance(result, BaseException):
             return ACK  # a value, for a reply or a unit test; `publishes=` has already used it
+        if self._handler is not None:
+            blame_for_missing_await(result, self._handler)
         outage = result.__cause__ if isinstance(result, Unavailable) else result
         if isinstance(outage, CodecUnavailable):  # no failure of the message, so no rule applies
             return NotBegun(BrokerUnavailable(f"the codec is unavailable: {error_text(outage)}"))

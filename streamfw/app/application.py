@@ -56,14 +56,14 @@ from .building import build_app
 from .forgotten import Handlers
 from .forwarding import forwarded
 from .groups import Group, create_groups
-from .other_frameworks import with_remedies
+from .other_frameworks import missing_attribute
 from .process import refuse_in_a_child, run_as_main
 from .run import AppRun, subscribers_named
 from .sandbox import Seam, current_sandbox
 from .second_copy import imported_twice, main_module_of_copy, second_copy
 from .snapshot import snapshot_of
 from .table_search import tables_in_store
-from .wrong_starts import NO_CONTEXT, refuse_call, run_context
+from .wrong_starts import NO_CONTEXT, run_context
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -76,7 +76,6 @@ R = TypeVar("R")
 
 
 @released_app
-@with_remedies
 class App:
     """A service: its subscribers, brokers and components.
 
@@ -177,7 +176,7 @@ class App:
         self._changes, self._under_tests, self._overrides = 0, under_django_tests(), Seam.overrides
         for router in subscribers:
             if isinstance(router, Router):
-                router._listen(self._handler_added)
+                router._listen(self._added_to_router)
 
     # -- declaring
 
@@ -189,16 +188,18 @@ class App:
             marked = mark(handler)
             if handler not in self._handlers:
                 self._handlers.append(handler)
-            self._handler_added(handler)
+            self._changed()
+            if self._current is not None:
+                text = "%s (%s) is added to an app that runs already, so it does not run: import it before the start"
+                logger.warning(text, name_of(handler), location_of(handler))
             return marked
 
         return add
 
-    def _handler_added(self, handler: Callable[..., Any]) -> None:
-        """Note a new handler of the app or of one of its routers."""
-        self._changed()
-        if self._current is not None:
-            text = "%s (%s) is added to an app that runs already, so it does not run: import it before the start"
+    def _added_to_router(self, handler: Callable[..., Any]) -> None:
+        """Warn of a handler that one of the app's routers gets too late for the build."""
+        if self._built is not None:
+            text = "%s (%s) is added to a router whose app is built already, so it does not run: import it earlier"
             logger.warning(text, name_of(handler), location_of(handler))
 
     def use(self, broker: str | Broker, name: str = "default", *, origin: str = "the code") -> None:
@@ -677,8 +678,12 @@ class App:
         run_as_main(self, wait, sys._getframe(1))
 
     if not TYPE_CHECKING:
-        __call__ = refuse_call
-        do_not_call_in_templates = True  # Django would otherwise call the app, to render {{ app.health }}
+
+        def __getattr__(self, name):
+            if (of_mixin := getattr(super(), "__getattr__", None)) is not None:
+                return of_mixin(name)
+            return missing_attribute(self, name, sys._getframe(1))
+
         # `__exit__` and `__aexit__` are left out, because containers for dependency injection enter every object whose
         # class has methods both to enter and to exit.
         __enter__ = __aenter__ = Refusal(NO_CONTEXT)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from types import ModuleType
@@ -15,11 +16,11 @@ from streamfw.engine.assembly.builder import Builder
 from streamfw.engine.assembly.built import AppDeclaration, Built
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.errors import ConfigError
+from streamfw.errors.passwords import without_passwords
 from streamfw.inbox import Inbox
 from streamfw.outbox.outbox import Outbox
 from streamfw.outbox.tracked import Tracked
 from streamfw.util.functions import location_of
-from streamfw.util.refusal import is_callable
 from streamfw.vocabulary.declaration import Declaration, declarations
 from streamfw.vocabulary.router import Router
 
@@ -78,15 +79,18 @@ def _declarations(handlers: Sequence[Callable[..., Any] | Router], builder: Buil
         if (mistake := _other_argument(given)) is not None:
             builder.wrong("subscribers", mistake)
             continue
-        name = getattr(handler, "__qualname__", repr(handler))
+        name = getattr(handler, "__qualname__", None) or without_passwords(repr(handler))
         if handler in seen:
             builder.wrong(name, "is given twice")
             continue
         seen.append(handler)
         marked = declarations(handler)
         if not marked:
-            place = location_of(handler) if is_callable(handler) else ""
-            builder.wrong(name, "is not marked with @subscriber, so nobody knows what it handles", place)
+            place = location_of(handler) if callable(handler) else ""
+            text = "is not marked with @subscriber, so nobody knows what it handles"
+            if callable(handler) and "." in name.rpartition("<locals>.")[2]:  # It is defined in a class.
+                text += "; @subscriber must stand below @classmethod or @staticmethod"
+            builder.wrong(name, text, place)
         # The app must call the object that it was given. That may be a bound method, or a decorator's wrapper around
         # the function that @subscriber has marked.
         found.extend(msgspec.structs.replace(one, handler=handler) for one in marked)
@@ -97,7 +101,7 @@ def _other_argument(given: object) -> str | None:
     """Return the remedy if one of the positional arguments of `App` is not meant as a function at all, or None."""
     if declarations(given):
         return None
-    if isinstance(given, Broker) or (isinstance(given, str) and "://" in given):  # A URL may contain a password.
+    if isinstance(given, Broker) or _is_address(given):  # An address may contain a password.
         return "a broker or its URL is given by keyword: write App(.., broker=..)"
     if isinstance(given, str):
         return (
@@ -109,3 +113,10 @@ def _other_argument(given: object) -> str | None:
         if isinstance(given, kind):
             return f"{type(given).__name__}(..) is given by keyword: write App(.., {keyword})"
     return None
+
+
+def _is_address(given: object) -> bool:
+    """Return whether `given` is a URL, as text or as an object, or text like ``host=db password=..``."""
+    if isinstance(given, str):
+        return any(sign in given for sign in ("://", "=", "@"))
+    return not callable(given) and re.match(r"[\w+.-]+://", str(given)) is not None

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Final, TypeVar
+from types import FrameType
+from typing import Final
 
-from streamfw.util.refusal import Refusal
+from .wrong_starts import NO_WEB_APP
 
-__all__ = ["with_remedies"]
-
-C = TypeVar("C", bound=type)
+__all__ = ["missing_attribute"]
 
 _REMEDIES: Final = {
     "include_router": "give routers to the app, as in App(ship, billing)",
@@ -23,9 +22,13 @@ _REMEDIES: Final = {
 }
 
 
-def with_remedies(app: C) -> C:
-    """Make each of those names raise an `AttributeError` that says what to write instead."""
+def missing_attribute(app: object, name: str, caller: FrameType) -> object:
+    """Raise the error for an attribute that `app` lacks, with a remedy if there is one. `caller` has asked for it."""
+    # uvicorn looks at `__call__` while it loads its application. It would ignore an AttributeError, and then listen.
+    if name == "__call__" and caller.f_globals.get("__name__") == "uvicorn.config":
+        raise RuntimeError(NO_WEB_APP)
     for names, remedy in _REMEDIES.items():
-        for name in names.split():
-            setattr(app, name, Refusal(f"an App has no attribute {name!r}: {remedy}"))
-    return app
+        if name in names.split() and not hasattr(type(app), name):
+            raise AttributeError(f"an App has no attribute {name!r}: {remedy}")
+    # The ordinary lookup raises Python's own error again, or that of a property which has failed.
+    return object.__getattribute__(app, name)

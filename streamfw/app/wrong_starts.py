@@ -6,11 +6,11 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial, wraps
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, NoReturn, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, TypeVar
 
-from streamfw.util.refusal import Refusal, only_refuses
+from streamfw.util.refusal import Refusal
 
-__all__ = ["NO_CONTEXT", "Running", "refuse_call", "run_context"]
+__all__ = ["NO_CONTEXT", "NO_WEB_APP", "Running", "run_context"]
 
 A = TypeVar("A")
 P = ParamSpec("P")
@@ -23,19 +23,10 @@ _REMEDIES: Final = (
     "signal, and SyncApp(app) from streamfw.integrations.sync publishes"
 )
 NO_CONTEXT: Final = f"an App is not a context manager: {_REMEDIES}"
-
-
-@only_refuses
-def refuse_call(app: object, *arguments: object, **options: object) -> NoReturn:
-    """Refuse a call of the app object, which is how a web server uses its application.
-
-    uvicorn first calls the application without arguments, in case it is a factory, and goes on after a `TypeError`.
-    So this function raises `RuntimeError`, which ends uvicorn before it listens.
-    """
-    raise RuntimeError(
-        "a streamfw App is not a web application or a function, so uvicorn and other web servers cannot run it: start "
-        f"it with `streamfw run module:app`, or with app.run(). To run it inside a web application, {_IN_WEB_APP}"
-    )
+NO_WEB_APP: Final = (
+    "a streamfw App is not a web application, so uvicorn cannot run it: start it with `streamfw run module:app`, or "
+    f"with app.run(). To run it inside a web application, {_IN_WEB_APP}"
+)
 
 
 class Running(Generic[A]):

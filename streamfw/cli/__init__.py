@@ -47,7 +47,8 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
 
         from .commands import make_program
 
-        program = make_program(next((word for word in words if not word.startswith("-")), ""))
+        # An option before the command, as in `streamfw --help run`, concerns the program with all its commands.
+        program = make_program(words[0] if words else "")
     except ImportError as error:
         package = (error.name or "").partition(".")[0]
         if package not in ("typer", "rich"):

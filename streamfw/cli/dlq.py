@@ -78,8 +78,11 @@ class _Where(msgspec.Struct):
     group: str | None
     meant: str | None = None  # set by `do`: `name` is empty, and its own dead letters wait at this name
 
-    def do(self, work: Callable[[DeadLetters], Awaitable[T]]) -> T:
-        """Connect, and return what `work` returns. Raises `CommandError` if there is no such queue."""
+    def do(self, work: Callable[[DeadLetters], Awaitable[T]], verb: str = "list", *options: str) -> T:
+        """Connect, and return what `work` returns. Raises `CommandError` if there is no such queue.
+
+        If the dead letters wait at another name, the command `verb` is proposed with that name and the `options`.
+        """
         place = place_of(self.name, self.broker, self.app)
         not_memory(place.broker, f"{self.name!r} is empty on")
 
@@ -89,19 +92,20 @@ class _Where(msgspec.Struct):
                 await require_queue(connection, self.name, place.subscriptions)
                 self.meant = await _with_dead_letters_of(self.name, connection, place.subscriptions)
                 if self.meant is not None:
-                    self._point_to(self.meant)
+                    self._point_to(self.meant, verb, options)
             return await work(reopening(of_group(letters, self.group), connection))
 
         return on_broker(place.broker, connected)
 
-    def _point_to(self, meant: str) -> None:
-        command = proposed("dlq", "list", meant)
-        warn(f"the dead letters of {self.name} are at {meant}, so give that name. `{command}` shows them.")
+    def _point_to(self, meant: str, verb: str, options: Sequence[str]) -> None:
+        group = () if self.group is None else ("--group", self.group)
+        command = proposed("dlq", verb, meant, *options, *group)
+        warn(f"the dead letters of {self.name} are at {meant}, so give that name: `{command}`")
 
     def nothing(self) -> str:
         """Return the words for a result without letters."""
         if self.meant is not None:
-            return f"Nothing is at {self.name} itself. Its dead letters are at {self.meant}."
+            return f"Nothing is at {self.name} itself."
         if self.group is not None:
             return f"{self.name} has no dead letters of group {self.group}."
         return f"{self.name} is empty."
@@ -197,7 +201,7 @@ def errors(
 ) -> None:
     """Count the oldest 10,000 dead letters by the type and the place of their error."""
     where = _Where(name, broker, app, group)
-    letters = where.do(lambda found: found.list(_LOOKED_AT))
+    letters = where.do(lambda found: found.list(_LOOKED_AT), "errors")
     columns = ("letters", "error", "place", "origin", "oldest")
     rows = [
         (len(one.letters), one.error, one.place, one.origin, one.letters[0].message_id) for one in by_error(letters)
@@ -224,7 +228,7 @@ def show(
 ) -> None:
     """Show complete dead letters with headers, body and traceback: the oldest, or those of --id."""
     where = _Where(name, broker, app, group)
-    letters = where.do(lambda found: _by_id(found, ids) if ids else found.list(limit or 1))
+    letters = where.do(lambda found: _by_id(found, ids) if ids else found.list(limit or 1), "show", *_as_options(ids))
     if json:
         say_json(as_records(letters[:limit]))
     for letter in () if json else letters[:limit]:
@@ -263,7 +267,7 @@ def requeue(
         _only_dead_letters(name, seen, "put back")
         _tell(await found.requeue(chosen), "put back", name, chosen, seen)
 
-    _Where(name, broker, app, group).do(put_back)
+    _Where(name, broker, app, group).do(put_back, "requeue", *(_as_options(chosen) or ["--all"]))
 
 
 @commands.command("purge")
@@ -320,6 +324,10 @@ def _chosen(ids: Sequence[str] | None, all_: bool, verb: str) -> list[str] | Non
     if bool(ids) == all_:
         raise CommandError(f"{verb} which? Give --id ID (it may be repeated), or --all; not both")
     return list(dict.fromkeys(ids)) if ids else None
+
+
+def _as_options(ids: Sequence[str] | None) -> list[str]:
+    return [f"--id={one}" for one in ids or ()]
 
 
 async def _seen(found: DeadLetters, chosen: Sequence[str] | None) -> Sequence[Message]:

@@ -14,7 +14,7 @@ from streamfw.outcome import NotYet
 from streamfw.util.clock import wall_time
 from streamfw.util.printable import one_line
 
-__all__ = ["CANCELLED", "DRAIN", "HANDOVER", "SLOT", "Slot", "Worker"]
+__all__ = ["CANCELLED", "DRAIN", "HANDOVER", "SLOT", "TURN", "Slot", "Worker"]
 
 logger = logging.getLogger("streamfw")
 CANCELLED = "its job is cancelled"
@@ -51,6 +51,8 @@ class Slot:
         "stubborn",
         "subscriber",
         "task",
+        "turn",
+        "turns_to_share",
         "unanswered",
     )
     task: Worker
@@ -62,6 +64,8 @@ class Slot:
         self.in_thread = False
         self.message: object = None
         self.handled: Delivery | None = None  # of the messages that share a commit, the one whose handler runs
+        self.turn: list[None] | None = None  # see `TURN`
+        self.turns_to_share = 1.0  # how many more turns the worker puts into `TURN`
         self.spoiled = False  # the task was cancelled and cannot be reused
         self.for_good = False  # even after `uncancel`
         self.expired = False  # cancelled by the timeout
@@ -88,10 +92,27 @@ class Slot:
         """The ids of these messages."""
         return [str(message.message_id) for message in self.messages]
 
-    @property
-    def handled_ids(self) -> list[str]:
-        """The ids of the messages that the running handler was called with."""
-        return self.message_ids if self.handled is None else [str(self.handled.message_id)]
+    def own_messages(self) -> Sequence[Delivery]:
+        """Return the messages of the running handler, if that handler is the calling code or is known to have started
+        it. Thread-safe."""
+        handled = self.handled
+        messages = self.messages if handled is None else (handled,)
+        if self._is_current_task():
+            return messages
+        self.turns_to_share = math.inf
+        # The turn is read last, because the worker changes it before it changes the messages.
+        return messages if TURN.get(()) is self.turn else ()
+
+    def share_turn(self) -> None:
+        """Let the task or thread that the worker starts next know that it belongs to the current message."""
+        if self.turn is not None and self._is_current_task():
+            TURN.set(self.turn)
+
+    def _is_current_task(self) -> bool:
+        try:
+            return asyncio.current_task() is self.task
+        except RuntimeError:  # This is a thread without an event loop.
+            return False
 
     def shown_ids(self, most: int) -> str:
         """Return at most `most` ids as text for the log."""
@@ -173,3 +194,14 @@ class Worker(asyncio.Task[None]):
 
 SLOT: ContextVar[Slot] = ContextVar("streamfw_slot")
 """The worker that this code runs for. Set once per worker, in the context of its task."""
+
+TURN: ContextVar[list[None]] = ContextVar("streamfw_turn")
+"""Tells one call of a handler from the next. Before each call, the worker puts a new empty list into `Slot.turn`, and
+may share it through this variable. Tasks and threads inherit the variable. They belong to the current message only if
+they have the very list that the slot has, which is never true after their handler has ended.
+
+Sharing costs a call. So a worker shares only its first turn, those of batches, and those in which streamfw itself
+starts a thread or task for the handler. Once another task or thread has asked for its messages, it shares every turn.
+
+All empty lists are equal, so the worker's check that a handler has left its context unchanged does not see the change.
+"""

@@ -10,6 +10,7 @@ import sysconfig
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from traceback import walk_tb
+from types import CodeType
 from typing import Final, Literal, NamedTuple
 
 from streamfw.errors import DecodeError, StreamError
@@ -17,7 +18,7 @@ from streamfw.util.printable import error_text, printable
 
 from .passwords import without_passwords
 
-__all__ = ["MOST_TRACEBACK", "place_of", "summary_of", "traceback_of"]
+__all__ = ["MOST_TRACEBACK", "place_of", "set_place", "summary_of", "traceback_of"]
 
 MOST_TRACEBACK: Final = 4096  # bytes
 _LINE: Final = 200  # characters of a place, or of a line of a traceback
@@ -26,6 +27,7 @@ _PACKAGES: Final = os.path.abspath(os.path.join(__file__, "..", "..", ".."))
 _OURS: Final = re.compile(re.escape(os.path.join(_PACKAGES, "streamfw")) + r"(_[a-z]+)?[/\\]")
 _STANDARD: Final = sysconfig.get_path("stdlib")
 _OF_CHILD: Final = "in its process:"  # begins the note in which a child process sends its traceback
+_PLACE: Final = "_streamfw_place"
 _FRAME: Final = re.compile(r'^[ |]+File "(.+)", line (\d+), in (.+)$', re.MULTILINE)
 
 
@@ -110,6 +112,11 @@ def _related(error: BaseException) -> Iterator[tuple[str, BaseException]]:
                 found.append((label, other))
 
 
+def set_place(error: BaseException, code: CodeType) -> None:
+    """Make a function the place of an error that was noticed only after the function had returned."""
+    vars(error)[_PLACE] = (code.co_filename, code.co_firstlineno, code.co_name)
+
+
 def place_of(error: BaseException) -> str:
     """Return the innermost line of the app's own code, as in ``shop/billing.py:12 in charge``.
 
@@ -119,7 +126,8 @@ def place_of(error: BaseException) -> str:
     if isinstance(error, DecodeError):
         return ""
     for _, one in sorted(_related(error), key=lambda pair: isinstance(pair[1], BaseExceptionGroup)):
-        if frames := _sent_frames(one) or _frames(one):
+        given = [_Frame(*vars(one)[_PLACE])] if _PLACE in vars(one) else []
+        if frames := given or _sent_frames(one) or _frames(one):
             file, line, function = (_of_app(frames) or frames)[-1]
             return printable(f"{_relative(file)}:{line} in {function}", keep="")[-_LINE:]
     return ""

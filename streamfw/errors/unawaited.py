@@ -6,15 +6,51 @@ Otherwise its message would be acknowledged, although the work never runs.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
-from collections.abc import Coroutine
-from typing import Final
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
 
-__all__ = ["ACCEPTED", "check_awaited"]
+from streamfw.util.functions import function_of
+
+from .tracebacks import set_place
+
+__all__ = ["ACCEPTED", "blame_for_missing_await", "check_awaited", "missing_await", "unstarted_in"]
 
 logger = logging.getLogger("streamfw.handler")
 ACCEPTED: Final[set[type]] = set()
 """The awaitable types that `check_awaited` has let pass. Callers may skip the check for a result of such a type."""
+_NEEDS_PLACE: Final = "_streamfw_needs_place"
+
+
+def unstarted_in(result: object) -> list[Coroutine[Any, Any, object]]:
+    """Return the coroutines that have not started, of `result` itself or of the elements of a list or tuple."""
+    parts = result if isinstance(result, list | tuple) else (result,)
+    return [one for one in parts if isinstance(one, Coroutine) and not _has_started(one)]
+
+
+def _has_started(coroutine: Coroutine[Any, Any, object]) -> bool:
+    return inspect.iscoroutine(coroutine) and inspect.getcoroutinestate(coroutine) != inspect.CORO_CREATED
+
+
+def missing_await(text: str, function: Callable[..., Any] | None = None) -> TypeError:
+    """Return the error for an ``await`` that `function` lacks. The function has returned, so no traceback shows it.
+
+    Without a function, `blame_for_missing_await` names the handler later.
+    """
+    error = TypeError(text)
+    vars(error)[_NEEDS_PLACE] = True
+    if function is not None:
+        blame_for_missing_await(error, function)
+    return error
+
+
+def blame_for_missing_await(error: BaseException, function: Callable[..., Any]) -> None:
+    """Make `function` the place of `error`, if that is an error of `missing_await` without a place."""
+    if vars(error).pop(_NEEDS_PLACE, False):
+        code = getattr(inspect.unwrap(function_of(function)), "__code__", None)
+        if code is not None:
+            set_place(error, code)
 
 
 def check_awaited(result: object) -> None:
@@ -23,17 +59,16 @@ def check_awaited(result: object) -> None:
     A task or future passes, because it runs without being awaited. Any other awaitable passes with one warning per
     type, because it may be a plain value too, as the models of some ORMs are.
     """
-    parts = result if isinstance(result, list | tuple) else (result,)
-    if coroutines := [one for one in parts if isinstance(one, Coroutine)]:
+    if coroutines := unstarted_in(result):
         name = getattr(coroutines[0], "__qualname__", type(coroutines[0]).__qualname__)
         for one in coroutines:
             one.close()  # Otherwise Python would report the mistake a second time.
-        raise TypeError(
+        raise missing_await(
             f"the handler or its middleware returned the coroutine of {name}() without awaiting it, so that call never "
             "ran: put `await` before the call, in an `async def` function"
         )
     kind = type(result)
-    if not hasattr(kind, "__await__") or kind in ACCEPTED:
+    if not hasattr(kind, "__await__") or kind in ACCEPTED or isinstance(result, Coroutine):
         return
     ACCEPTED.add(kind)
     if not asyncio.isfuture(result):

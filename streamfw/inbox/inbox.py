@@ -1,6 +1,6 @@
 """The inbox: middleware that handles each message once.
 
-    app = App(bill, brokers={"default": "kafka://..", "db": "postgres://.."}, middleware=[Inbox("db")])
+    app = App(bill, brokers={"default": "kafka://..", "db": "postgres://.."}, store="db", middleware=[Inbox()])
 
 Theory of operation
     Every broker delivers some messages twice, and publishers repeat messages whose answer was lost. The inbox marks the

@@ -30,7 +30,7 @@ from streamfw.message import Message, MessageBatch
 from streamfw.outcome import DeadLetter, Drop, Outcome, Retry
 from streamfw.util.printable import one_line, printable
 
-from .handler_records import is_labelled
+from .handler_records import ORIGIN
 
 if TYPE_CHECKING:
     from streamfw.broker import Subscription
@@ -185,14 +185,8 @@ class TextFormatter(logging.Formatter):
 
     def formatMessage(self, record: logging.LogRecord) -> str:
         """Return the first line. If a handler wrote the record, its subscriber and message come before the text."""
-        subscriber = getattr(record, "subscriber", None)
-        if subscriber is None or not is_labelled(record.name):
+        if (origin := getattr(record, ORIGIN, None)) is None:
             return super().formatMessage(record)
-        origin = str(subscriber)
-        if (message_id := getattr(record, "message_id", None)) is not None:
-            origin += f", message {one_line(str(message_id))}"
-        if isinstance(batch := getattr(record, "message_ids", None), list) and len(batch) > 1:
-            origin += f" and {len(batch) - 1} more"
         labelled = copy.copy(record)  # Other formatters get the same record.
         labelled.message = f"[{origin}] {record.message}"
         return super().formatMessage(labelled)
@@ -202,7 +196,7 @@ class TextFormatter(logging.Formatter):
         return printable(without_passwords(super().format(record))).replace("\n", "\n  ")
 
 
-_STANDARD = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
+_STANDARD = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName", ORIGIN}
 
 
 class JsonFormatter(logging.Formatter):

@@ -15,9 +15,18 @@ from typing import Any, Final
 
 from .functions import function_of
 
-__all__ = ["may_not_await_second_argument", "returns_a_call", "returns_only_constants", "returns_only_none", "span_of"]
+__all__ = [
+    "may_not_await_second_argument",
+    "may_return_a_coroutine",
+    "raises",
+    "returns_only_constants",
+    "returns_only_none",
+    "span_of",
+]
 
 _CALLS: Final = ("CALL", "CALL_KW", "CALL_FUNCTION_EX")
+_CONSTANTS: Final = {"LOAD_CONST", "LOAD_COMMON_CONSTANT"}
+_ENDS_OF_AWAIT: Final = {"JUMP_BACKWARD_NO_INTERRUPT", "END_SEND"}
 _NOT_PLAIN: Final = inspect.CO_COROUTINE | inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 _LOADS: Final = ("LOAD_FAST", "LOAD_DEREF")  # Later versions of Python have variants with longer names.
 
@@ -33,16 +42,22 @@ def may_not_await_second_argument(function: Callable[..., Any]) -> bool:
     return len(names) > 1 and _has_loose_call(code, names[1])
 
 
-def returns_a_call(function: Callable[..., Any]) -> bool:
-    """Return whether an `async def` function has a statement like ``return send(order)``."""
+def may_return_a_coroutine(function: Callable[..., Any]) -> bool:
+    """Return whether an `async def` function may return something other than a constant or the result of an await."""
     code = _async_code(function)
-    return code is not None and not _before_returns(code).isdisjoint(_CALLS)
+    return code is not None and not _before_returns(code) <= _CONSTANTS | _ENDS_OF_AWAIT
+
+
+def raises(function: Callable[..., Any]) -> bool:
+    """Return whether an `async def` function has a ``raise`` statement with a value."""
+    code = _async_code(function)
+    return code is not None and any(step.opname == "RAISE_VARARGS" and step.arg for step in dis.get_instructions(code))
 
 
 def returns_only_constants(function: Callable[..., Any]) -> bool:
     """Return whether an `async def` function returns nothing but constants, such as None."""
     code = _async_code(function)
-    return code is not None and _before_returns(code) <= {"LOAD_CONST", "LOAD_COMMON_CONSTANT"}
+    return code is not None and _before_returns(code) <= _CONSTANTS
 
 
 def returns_only_none(function: Callable[..., Any]) -> bool:

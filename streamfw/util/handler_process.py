@@ -6,6 +6,7 @@ The child changes these variables. So read them through this module, and do not 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any
 
 __all__ = ["HANDLERS", "IN_CHILD", "PARENT", "WORK"]
@@ -14,8 +15,9 @@ IN_CHILD = False
 """True in a child process. A child imports the app's modules, but must not run the app."""
 HANDLERS: list[object] = []
 """The handlers that this child process runs."""
-WORK: tuple[str, list[str]] | None = None
-"""The subscriber and the message ids of the handler call that this child process runs now."""
+WORK: ContextVar[tuple[str, list[str]] | None] = ContextVar("streamfw_work", default=None)
+"""The subscriber and the message ids of the handler call that this child process runs now. A thread that an earlier
+call has started does not see them."""
 PARENT: Callable[..., Any] | None = None
 """Calls the parent process. It is None outside of a child, and while a child still imports its handlers.
 

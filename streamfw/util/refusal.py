@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, Final, NoReturn, Self, TypeGuard, TypeVar
+from contextlib import suppress
+from typing import NoReturn
 
-__all__ = ["Refusal", "is_callable", "only_refuses"]
-
-F = TypeVar("F")
-_ONLY_REFUSES: Final = "__streamfw_only_refuses__"
+__all__ = ["Refusal"]
 
 
 class _WrongUse(TypeError, AttributeError):
@@ -18,13 +15,20 @@ class _WrongUse(TypeError, AttributeError):
 class Refusal:
     """Takes the place of a method that a class does not support: ``__enter__ = Refusal("..")``.
 
-    Assign it under ``if not TYPE_CHECKING:``, so that type checkers still report the wrong use.
+    Assign it under ``if not TYPE_CHECKING:``, so that type checkers still report the wrong use. If a subclass
+    also inherits the method from a mixin, the mixin's method is used.
     """
 
     def __init__(self, text: str) -> None:
         self._text = text
 
-    def __get__(self, instance: object, owner: type | None = None) -> Self:
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._owner, self._name = owner, name
+
+    def __get__(self, instance: object, owner: type | None = None) -> object:
+        later_classes = super(self._owner, owner if instance is None else instance)
+        with suppress(AttributeError):
+            return getattr(later_classes, self._name)
         if instance is not None:
             raise _WrongUse(self._text)
         return self
@@ -32,14 +36,3 @@ class Refusal:
     def __call__(self, *arguments: object) -> NoReturn:
         """`ExitStack` takes the method from the class, and then calls it."""
         raise _WrongUse(self._text)
-
-
-def only_refuses(method: F) -> F:
-    """Mark a ``__call__`` that exists only to raise an error with a remedy."""
-    setattr(method, _ONLY_REFUSES, True)
-    return method
-
-
-def is_callable(value: object) -> TypeGuard[Callable[..., Any]]:
-    """Like `callable`, but False for an object whose ``__call__`` only refuses."""
-    return callable(value) and not hasattr(type(value).__call__, _ONLY_REFUSES)

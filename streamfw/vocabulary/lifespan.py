@@ -9,8 +9,6 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, TypeAlias
 
-from streamfw.util.refusal import is_callable
-
 __all__ = ["Lifespan", "find_state", "lifespan_mistakes", "may_yield", "open_lifespan", "state_type"]
 
 Lifespan: TypeAlias = "Callable[..., AsyncIterator[Any] | AbstractAsyncContextManager[Any]]"
@@ -21,7 +19,7 @@ def lifespan_mistakes(lifespan: object) -> Iterator[tuple[str, str]]:
     if lifespan is None:
         return
     name = getattr(lifespan, "__qualname__", repr(lifespan))
-    if not is_callable(lifespan):
+    if not callable(lifespan):
         yield "lifespan", f"{name} is not a function; give the function itself, not what it returns"
     elif inspect.iscoroutinefunction(lifespan) or inspect.isgeneratorfunction(lifespan):
         yield "lifespan", f"{name} is not an async generator function: `async def` with one `yield`"

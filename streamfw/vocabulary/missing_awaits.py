@@ -6,16 +6,15 @@ A check costs calls for each message, so only functions whose code looks suspici
 
 from __future__ import annotations
 
-import asyncio
-import inspect
+import sys
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, TypeAlias
 
-from streamfw.outcome import as_outcome
-from streamfw.util.bytecode import may_not_await_second_argument, returns_a_call, returns_only_constants
+from streamfw.errors.unawaited import check_awaited, missing_await, unstarted_in
+from streamfw.util.bytecode import may_not_await_second_argument, may_return_a_coroutine, returns_only_constants
 from streamfw.util.functions import name_of
 
-__all__ = ["checking_call_next", "checking_result"]
+__all__ = ["checking_call_next", "checking_results"]
 
 _Call: TypeAlias = Callable[[Any], Awaitable[object]]
 _Layer: TypeAlias = Callable[[Any, _Call], Awaitable[object]]
@@ -27,40 +26,60 @@ def checking_call_next(layer: _Layer) -> _Layer:
         return layer
 
     async def checked(message: object, call_next: _Call) -> object:
-        calls: list[Awaitable[object]] = []
+        calls: list[Any] = []
 
         def call_and_note(given: object) -> Awaitable[object]:
-            calls.append(call_next(given))
-            return calls[-1]
+            call = call_next(given)
+            calls.append(call)
+            return call
 
         result = await layer(message, call_and_note)
-        if _never_started(calls):
-            await asyncio.sleep(0)  # The middleware may have given the call to a task, which starts now.
-        if forgotten := _never_started(calls):
+        if forgotten := _dropped(calls) or [one for one in unstarted_in(calls) if one is result]:
             for one in forgotten:
                 one.close()
-            raise TypeError(
+            raise missing_await(
                 f"the middleware {name_of(layer)} called call_next without awaiting it, so the message went no "
-                "further: write `return await call_next(message)`"
+                "further: write `return await call_next(message)`",
+                layer,
             )
         return result
 
     return checked
 
 
-def _never_started(calls: Sequence[object]) -> list[Coroutine[Any, Any, object]]:
-    coroutines = [one for one in calls if inspect.iscoroutine(one)]
-    return [one for one in coroutines if inspect.getcoroutinestate(one) == inspect.CORO_CREATED]
+def checking_results(handler: Callable[..., object], middleware: Sequence[_Layer]) -> Sequence[_Layer]:
+    """Return `middleware` so that it raises `TypeError` if it drops a coroutine that `handler` has returned."""
+    if not may_return_a_coroutine(handler):
+        return middleware
+    return [_checking_result(layer) if returns_only_constants(layer) else layer for layer in middleware]
 
 
-def checking_result(call: _Call, handler: Callable[..., object], middleware: Sequence[_Layer]) -> _Call:
-    """Return `call` so that it refuses a coroutine as the result of `handler`, before `middleware` can drop it."""
-    if not (any(map(returns_only_constants, middleware)) and returns_a_call(handler)):
-        return call
+def _checking_result(layer: _Layer) -> _Layer:
+    inner = checking_call_next(layer)
 
-    async def checked(message: object) -> object:
-        result = await call(message)
-        as_outcome(result)
+    async def checked(message: object, call_next: _Call) -> object:
+        returned: list[Any] = []
+
+        async def call_and_note(given: object) -> object:
+            result = await call_next(given)
+            if result is not None:
+                returned.extend(unstarted_in(result))
+            return result
+
+        result = await inner(message, call_and_note)
+        if returned:
+            check_awaited(_dropped(returned))
         return result
 
     return checked
+
+
+def _dropped(noted: list[Any]) -> list[Coroutine[Any, Any, object]]:
+    """Return the coroutines that have not started and never can, because only the list `noted` still refers to them.
+
+    A coroutine that middleware has given to a task, or has stored to await it later, has more references.
+    """
+    noted.append(object())  # Versions of Python count differently, so this object shows the count of a dropped one.
+    *counts, count_if_dropped = map(sys.getrefcount, noted)
+    noted.pop()
+    return unstarted_in([one for one, count in zip(noted, counts, strict=True) if count == count_if_dropped])

@@ -82,6 +82,10 @@ class Router:
         not keep the method's object alive."""
         self._listeners = [*(one for one in self._listeners if one() is not None), WeakMethod(listener)]
 
+    def __getstate__(self) -> dict[str, Any]:
+        """A copy belongs to no app, so it has no listeners."""
+        return {**vars(self), "_listeners": []}
+
     def _tell(self, handler: Callable[..., Any]) -> None:
         for reference in self._listeners:
             if (listener := reference()) is not None:

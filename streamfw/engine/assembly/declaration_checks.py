@@ -15,10 +15,9 @@ from streamfw.outcome import Backoff, DeadLetter, Drop, Outcome
 from streamfw.util.advice import as_seconds
 from streamfw.util.bytecode import returns_only_none
 from streamfw.util.functions import name_of
-from streamfw.util.refusal import is_callable
 from streamfw.vocabulary.declaration import Batch, Declaration, SharedCommit, SubscriberOptions
 
-__all__ = ["codec_mistake", "middleware_mistakes", "option_mistakes"]
+__all__ = ["call_mistakes", "codec_mistake", "middleware_mistakes", "option_mistakes"]
 
 TEXTS = {"broker": False, "group": True, "dead_letter": True}
 """Options that are text, and whether they may be None."""
@@ -177,7 +176,7 @@ def _rule_mistakes(rules: object) -> Iterator[str]:
             yield f"{kind!r} is not a type of exception{advice}"
         if isinstance(rule, type) and not issubclass(rule, Outcome):
             yield f"{rule!r} is no outcome (Ack, Retry, Drop, DeadLetter)"
-        elif not (is_callable(rule) or isinstance(rule, Outcome)):
+        elif not (callable(rule) or isinstance(rule, Outcome)):
             yield f"{rule!r} is neither an outcome nor a function that gives one"
 
 
@@ -188,28 +187,35 @@ def codec_mistake(codec: object) -> str | None:
     return None if isinstance(codec, Codec) else f"{codec!r} is not a Codec"
 
 
-def middleware_mistakes(middleware: object) -> Iterable[str]:
-    """Return the mistakes in a list of middleware."""
+def middleware_mistakes(middleware: object, *, check_calls: bool = True) -> Iterable[str]:
+    """Return the mistakes in a list of middleware. `check_calls`: include those of `call_mistakes`."""
     if not isinstance(middleware, Sequence) or isinstance(middleware, str):
         yield f"{middleware!r} is not a list of middleware: put it in brackets"
         return
     for layer in middleware:
-        if not is_callable(layer):
+        if not callable(layer):
             yield f"{layer!r} is not a function"
         elif isinstance(layer, type) and not hasattr(layer, "__await__"):
             yield f"{layer.__name__} is a class, and an instance is needed: write {layer.__name__}(..)"
         elif not _takes_two(layer):
             yield f"{getattr(layer, '__qualname__', layer)} does not take (message, call_next)"
-        elif _takes_call_next_first(layer):
-            yield f"{name_of(layer)} takes call_next first: swap its parameters, to (message, call_next)"
-        elif returns_only_none(layer):
-            yield f"{name_of(layer)} returns nothing to await: write `async def`, and `return await call_next(message)`"
+        elif check_calls:
+            yield from call_mistakes(layer)
+
+
+def call_mistakes(layer: Any) -> Iterator[str]:
+    """Yield the reason why each call of this middleware would fail, if its code shows one."""
+    if _takes_call_next_first(layer):
+        yield f"{name_of(layer)} takes call_next first: swap its parameters, to (message, call_next)"
+    elif returns_only_none(layer):
+        yield f"{name_of(layer)} returns nothing to await: write `async def`, and `return await call_next(message)`"
 
 
 def _takes_call_next_first(layer: Any) -> bool:
-    """Return whether middleware has its parameters in the order of FastStream."""
+    """Return whether middleware has its parameters in the order of FastStream. An adapter's own order counts, not that
+    of the function that it wraps."""
     try:
-        return next(iter(inspect.signature(layer).parameters), None) == "call_next"
+        return next(iter(inspect.signature(layer, follow_wrapped=False).parameters), None) == "call_next"
     except ValueError:  # it has no signature
         return False
 

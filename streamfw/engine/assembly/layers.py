@@ -22,7 +22,7 @@ from streamfw.outbox.relay import Relay
 from streamfw.outcome import Outcome, Policy
 from streamfw.vocabulary.declaration import Batch, Declaration
 from streamfw.vocabulary.middleware import Call, Middleware, compose, compose_batch
-from streamfw.vocabulary.missing_awaits import checking_result
+from streamfw.vocabulary.missing_awaits import checking_results
 
 from .built import AppDeclaration
 from .compiled import Compiled
@@ -57,7 +57,9 @@ def layered(
         tell(message, error, outcome, by_rule)
 
     tracebacks = app.settings.dead_letter_tracebacks
-    policy = Policy(d.attempts, d.backoff, d.on_error, subscription.dead_letter is not None, told, tracebacks)
+    policy = Policy(
+        d.attempts, d.backoff, d.on_error, subscription.dead_letter is not None, told, tracebacks, d.handler
+    )
     layers, recorder = handler_layers(cast("Sequence[Middleware]", using.middleware), using), None
     if keeper is not None:
         # An inbox without a transaction marks a message before its settlement, so the result is stored inside it.
@@ -67,7 +69,7 @@ def layered(
         recorder = JobRecorder(keeper, using, policy.suspects, eager=bool(inside_inbox))
         layers.insert(max(inside_inbox, default=0), recorder.keep_result)
     if d.publishes is None and all(part in (Any, type(None)) for part in returned(d.handler)):
-        call = checking_result(call, d.handler, layers)  # No result is expected, so nothing else may look at it.
+        layers = list(checking_results(d.handler, layers))  # No result is expected, so nothing else may look at it.
     call = with_middleware(d, using, call, lambda inner: (compose if d.batch is None else compose_batch)(inner, layers))
     if d.task_per_message:
         call = in_a_task(call)

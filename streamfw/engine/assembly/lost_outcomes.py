@@ -14,7 +14,7 @@ from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 from streamfw.outcome import DeadLetter, Drop, Retry
-from streamfw.util.bytecode import returns_only_constants, span_of
+from streamfw.util.bytecode import raises, returns_only_constants, span_of
 from streamfw.util.functions import function_of, name_of
 
 __all__ = ["lost_outcomes"]
@@ -45,7 +45,7 @@ def lost_outcomes(handler: Callable[..., Any], middleware: Sequence[Callable[...
             )
     returned = [use for use in uses if use.then == "RETURN_VALUE"]
     for layer in middleware:
-        if returned and returns_only_constants(layer):
+        if returned and returns_only_constants(layer) and not raises(layer):  # It may raise the outcome.
             yield (
                 f"it returns {returned[0].outcome}, but the middleware {name_of(layer)} does not return what call_next "
                 "returns, so the message is acknowledged instead: write `return await call_next(message)`"
@@ -60,7 +60,9 @@ def _uses(function: FunctionType) -> Iterator[_Use]:
     outcomes: dict[tuple[int, int], str] = {}  # by the line and column where the expression starts
     for step, following in pairwise(steps):
         value = function.__globals__.get(step.argval) if step.opname == "LOAD_GLOBAL" else None
-        if _is_ours(value) and following.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+        if following.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+            if not _is_ours(value):
+                continue  # An attribute of an outcome's class, such as a class method, is no outcome.
             value = next((kind for kind in _NOT_ACK if kind.__name__ == following.argval), None)
         if isinstance(value, type) and _is_outcome(value):
             outcomes[span_of(step)[0]] = value.__name__

@@ -192,7 +192,10 @@ class ParameterReader:
         if hint is Parameter.empty:
             remedy = "annotate it with the type of the body, such as a class or dict"
             if name == "self":
-                remedy = "a handler is a function without `self`, and `message: Message` has the facts of a delivery"
+                remedy = (
+                    "give the app the method of an instance, as in App(Shop().ship), or a function without `self`. "
+                    "`message: Message` has the facts of a delivery"
+                )
             self.error(f"parameter {name!r} has no annotation, so nobody knows how to fill it: {remedy}")
         elif (mark := _bare_marker(hint)) is not None:
             self.error(f"parameter {name!r}: {mark} goes beside its type, {name}: Annotated[<its type>, {mark}]")

@@ -18,7 +18,7 @@ from streamfw.vocabulary.declaration import Declaration
 from .brokers import make_brokers, memory_warning, system_of, warning_once
 from .built import AppDeclaration
 from .components import components_among, misplaced, publish_layers
-from .declaration_checks import codec_mistake, middleware_mistakes
+from .declaration_checks import call_mistakes, codec_mistake, middleware_mistakes
 from .findings import Findings
 from .job_use import JobUse
 from .outbox_use import OutboxUse
@@ -143,11 +143,13 @@ def _without_mistakes(app: AppDeclaration, findings: Findings) -> AppDeclaration
         findings.wrong("codec", wrong_codec)
         app = msgspec.structs.replace(app, codec=JsonCodec())
     for option in ("middleware", "publish_middleware"):
-        mistakes = list(middleware_mistakes(getattr(app, option)))
+        mistakes = list(middleware_mistakes(getattr(app, option), check_calls=option == "middleware"))
         for mistake in mistakes:
             findings.wrong(option, mistake)
         if mistakes:
             app = msgspec.structs.replace(app, **{option: ()})
+    for layer in app.publish_middleware:  # These are only warnings, because an app that never publishes works.
+        findings.warn(*(f"publish_middleware: {mistake}" for mistake in call_mistakes(layer)))
     return app
 
 

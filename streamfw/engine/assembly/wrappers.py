@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from streamfw.broker import Connection, Delivery, Subscription
+from streamfw.contracts.slot import SLOT
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.engine.publishing.transmitting import send
 from streamfw.errors import Rejected, TooLarge
@@ -49,6 +50,8 @@ def in_a_task(call: Call) -> Call:
         async def run() -> Any:
             return await call(message)
 
+        if (slot := SLOT.get(None)) is not None:
+            slot.share_turn()
         return await asyncio.get_running_loop().create_task(run())
 
     return call_in_a_task

@@ -20,6 +20,7 @@ from typing import Any, Final
 from streamfw.broker import Delivery, Settlement
 from streamfw.brokerkit.signal import Signal
 from streamfw.codec import KeyedDecoder, decoded, undecoded
+from streamfw.contracts.slot import TURN
 from streamfw.errors import CodecUnavailable, PartialFailure
 from streamfw.errors.publishes import never_succeeds
 from streamfw.errors.unawaited import check_awaited
@@ -206,6 +207,8 @@ class BatchWorkerPool(WorkerPool):
         outcomes: Sequence[Outcome] = ()
         if good:
             batch = MessageBatch(list(good), values)
+            slot.turn = []
+            TURN.set(slot.turn)
             slot.message, slot.started = batch, self.clock()
             outcomes = await self._call(slot, good, batch)
         if not bad and outcomes.count(ACK) == len(kept):

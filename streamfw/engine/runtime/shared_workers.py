@@ -21,7 +21,7 @@ from typing import Final, cast
 
 from streamfw.broker import Delivery, Settlement
 from streamfw.brokerkit.signal import Signal
-from streamfw.contracts.slot import SLOT, Slot
+from streamfw.contracts.slot import SLOT, TURN, Slot
 from streamfw.contracts.store.transactions import LOCK_WAIT
 from streamfw.message import MessageBatch
 from streamfw.outcome import ACK, RELEASE, SETTLED, Outcome
@@ -87,6 +87,7 @@ class SharedWorkerPool(BatchWorkerPool):
         if began > self.unchecked_until and not self.may_begin(slot, messages):
             return
         lanes = dict.fromkeys(message.lane for message in messages if message.lane is not None)
+        slot.turn = None
         slot.message, slot.started, slot.deadline = MessageBatch(list(messages), []), began, 0.0
         bad: list[tuple[Delivery, Outcome]] = []
         if len(messages) > 1:
@@ -145,12 +146,16 @@ class SharedWorkerPool(BatchWorkerPool):
         slot.started = began = clock()
         timed = self.expiry.candidates(messages)
         for count, message in enumerate(messages, 1):
+            slot.turn = []
+            if slot.turns_to_share:
+                slot.turns_to_share -= 1
+                TURN.set(slot.turn)
             result, message.unit, slot.handled = None, unit, message
             try:
                 if not message.lost and not (timed and self._has_expired(message)):
                     result = await (apart(call, message, copy_context()) if self.isolated else call(message))
             finally:
-                message.unit = slot.handled = None
+                slot.turn = message.unit = slot.handled = None
                 # A handler may have caught the error of a lock that only the sharing has caused.
                 waited = unit.watch is not None and unit.watch.waited
                 if failed := result is not ACK or slot.spoiled or waited or unit.was_ended():

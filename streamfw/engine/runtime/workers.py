@@ -33,7 +33,7 @@ import msgspec
 
 from streamfw.broker import Delivery, Settlement
 from streamfw.brokerkit.signal import Signal
-from streamfw.contracts.slot import DRAIN, SLOT, Slot, Worker
+from streamfw.contracts.slot import DRAIN, SLOT, TURN, Slot, Worker
 from streamfw.errors.endings import ends_app
 from streamfw.message import NO_HEADERS
 from streamfw.observe.handler_records import label_records
@@ -120,6 +120,7 @@ class WorkerPool:
         self.slots.add(slot)
         context = self._context.copy()
         context.run(SLOT.set, slot)
+        context.run(TURN.set, [])
         slot.task = Worker(self.work(slot), loop=self._loop, context=context)
         slot.task.slot = slot
         slot.task.add_done_callback(partial(self._ended, slot))
@@ -169,6 +170,10 @@ class WorkerPool:
                     ) and (expired := expiry.outcome(slot, message)):
                         stays = not_acked(message, policy.outcome(message, expired))
                     else:
+                        slot.turn = []
+                        if slot.turns_to_share:
+                            slot.turns_to_share -= 1
+                            TURN.set(slot.turn)
                         slot.message = message
                         slot.started = now
                         try:

@@ -7,8 +7,10 @@ the case raises, together with the warnings that are logged.
 from __future__ import annotations
 
 import asyncio
+import copy
 import functools
 import logging
+import pickle
 import uuid
 import warnings
 from collections.abc import Awaitable, Callable
@@ -164,7 +166,7 @@ async def a_decorator_without_wraps() -> None:
     await start(subscriber("orders")(wrapper))
 
 
-@reported(FASTSTREAM + "issues/1914", "ship", "runs already, so it does not run: import it before the start")
+@reported(FASTSTREAM + "issues/1914", "ship", "built already, so it does not run: import it earlier")
 async def a_router_that_gets_its_handler_after_the_start() -> None:
     outer, inner = Router(), Router()
     outer.include(inner)
@@ -489,27 +491,32 @@ async def test_a_timedelta_in_the_place_of_seconds() -> None:
             assert SECONDS in str(refused.value)
 
 
-async def test_a_router_that_gets_its_handler_after_the_build() -> None:
-    router, seen = Router(), []
+async def test_a_wrong_handler_that_a_router_gets_after_the_build(caplog: pytest.LogCaptureFixture) -> None:
+    router = Router()
     app = app_of(router)
     app.build()
+    assert pickle.loads(pickle.dumps(router)).declarations() == copy.deepcopy(router).declarations() == []
 
-    @router.subscriber("orders")
-    async def ship(order: Order) -> None:
-        seen.append(order)
+    @router.subscriber("orders", workers=0)
+    async def ship(order: Order) -> None: ...
 
     async with app.running():
-        await app.publish("orders", Order(1))
-        await eventually(lambda: seen)
+        assert "built already, so it does not run" in caplog.text
 
 
-def test_an_app_is_no_function() -> None:
-    other = App()
-    wrong = app_of(shipping(on_error={OSError: other}), lifespan=other, middleware=[other], publish_middleware=[other])
-    with pytest.raises(ExceptionGroup) as mistakes:
-        wrong.build()
-    assert str(mistakes.value).count("is not a function") == 3
-    assert "neither an outcome nor a function" in str(mistakes.value)
+def test_a_mark_above_classmethod() -> None:
+    class Shop:
+        @subscriber("orders")
+        @classmethod
+        async def ship(cls, order: Order) -> None: ...
+
+    with pytest.raises(ExceptionGroup, match="must stand below @classmethod"):
+        app_of(Shop.ship).build()
+
+
+class Skip(streamfw.Drop):
+    @classmethod
+    def count(cls) -> None: ...
 
 
 async def test_correct_code_that_looks_alike_gets_no_warning(caplog: pytest.LogCaptureFixture) -> None:
@@ -529,10 +536,26 @@ async def test_correct_code_that_looks_alike_gets_no_warning(caplog: pytest.LogC
             raise DeadLetter(str(Retry))
         return order.id
 
+    async def in_another_order(call_next, message):
+        return await call_next(message)
+
+    @functools.wraps(in_another_order)
+    async def adapted(message, call_next):
+        return await in_another_order(call_next, message)
+
+    async def raising(message, call_next):
+        if isinstance(result := await call_next(message), Exception):
+            raise result
+
+    @subscriber("returns", middleware=[adapted, raising])
+    async def refund(order: Order):
+        Skip.count()
+        return DeadLetter("too late")
+
     @cron("0-59 */2 * * *")
     @cron("*/60 3 * * *", name="nightly")
     async def clean(at: datetime) -> None: ...
 
-    async with TestApp(App(ship, clean)):
+    async with TestApp(App(ship, refund, clean)):
         assert not hasattr(App(), "start")
     assert caplog.records == []

@@ -1,7 +1,8 @@
 """Each wrong way to start an app names the right one."""
 
 import sys
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, ExitStack
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, ExitStack
+from unittest.mock import Mock
 
 import pytest
 import uvicorn
@@ -19,10 +20,10 @@ def test_uvicorn_ends_before_it_listens():
         uvicorn.Config(App(), log_config=None, ws="none").load()
 
 
-@pytest.mark.parametrize("given", [lambda app: lifespan, lambda app: app, lambda app: app.running, App.running])
+@pytest.mark.parametrize("given", [lambda app: lifespan, lambda app: app.running, App.running])
 async def test_what_is_no_lifespan(given):
     web = FastAPI(lifespan=given(App()))
-    with pytest.raises((TypeError, RuntimeError), match=r"FastAPI\(lifespan=lifespan\(app\)\)"):
+    with pytest.raises(TypeError, match=r"FastAPI\(lifespan=lifespan\(app\)\)"):
         async with web.router.lifespan_context(web):
             pass
 
@@ -59,6 +60,36 @@ async def test_an_app_is_no_context_manager(wrapped):
             pass
     assert not isinstance(given, AbstractContextManager | AbstractAsyncContextManager)
     assert not hasattr(given, "__aenter__")
+
+
+async def test_the_answers_hide_nothing_and_add_nothing():
+    class Service:
+        def start(self):
+            return "started"
+
+        async def __aenter__(self):
+            return "entered"
+
+        async def __aexit__(self, *error): ...
+
+        def __getattr__(self, name):
+            return name
+
+    class Shop(App, Service): ...
+
+    class Broken(App):
+        @property
+        def task(self):
+            return object().inner
+
+    async with Shop() as entered, AsyncExitStack() as stack:
+        assert entered == await stack.enter_async_context(Shop()) == "entered"
+    assert (Shop().start(), Shop().connect) == ("started", "connect")
+    with pytest.raises(AttributeError, match="'inner'"):
+        _ = Broken().task
+    assert not callable(App())
+    assert not any(hasattr(App(), name) for name in ("__call__", "start", "other"))
+    assert not hasattr(Mock(spec=App), "start")
 
 
 async def test_running_decorates_a_function():

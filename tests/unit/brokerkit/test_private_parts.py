@@ -21,7 +21,7 @@ from streamfw.errors import BrokerRefused
 from tests.unit.test_imports import files
 
 # Private names of Python itself. `make newest` runs on each new version of it.
-OF_PYTHON = """_args _args_from_interpreter_flags _asdict _callback _callbacks _clock_resolution _current_frames _exit
+OF_PYTHON = """_args _args_from_interpreter_flags _asdict _callback _clock_resolution _current_frames _exit
 _fields _fut_waiter _get_running_loop _getframe _is_protocol _make _register_atexit _replace _scheduled
 _set_running_loop"""
 # These libraries have an upper bound, and their names are on the path of each message. So their packages use them

@@ -35,7 +35,9 @@ async def test_the_name_of_a_queue_leads_to_its_dead_letters(url, run, command):
     verb, *options = command.split()
     answer = await run("dlq", verb, "orders", *options)
     assert "the dead letters of orders are at orders.dead" in answer.stderr
-    assert f"streamfw dlq list orders.dead --broker {url}" in answer.stderr
+    corrected = {"requeue": "requeue orders.dead --all", "purge": "list orders.dead"}.get(verb, f"{verb} orders.dead")
+    assert f"streamfw dlq {corrected} --broker {url}" in answer.stderr
+    assert "orders.dead" not in answer.stdout
     assert "is empty" not in answer.stdout
     assert "no tea" in (await run("dlq", "list", "orders.dead")).stdout
 

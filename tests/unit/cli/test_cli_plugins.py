@@ -52,6 +52,7 @@ def test_a_package_adds_a_command_and_a_group(run):
     assert "shop_group" not in sys.modules
     assert run("group", "twice", "21") == (0, "42\n", "")
     assert "Show what waits" in run("status", "--help")[1]
+    assert "Show what waits" in run("--help", "run")[1]
 
 
 def test_a_broken_package_breaks_only_its_command(run):

@@ -44,23 +44,39 @@ async def test_in_the_handler_and_in_what_it_awaits(options, caplog, tmp_path):
     assert sorted(ids(caplog)) == [(str(order), f"m{order}") for order in range(3) for _ in range(6)]
 
 
-async def test_a_task_that_outlives_its_handler_is_not_blamed_on_the_next_message(caplog):
+@pytest.mark.parametrize("options", [{}, {"task_per_message": True}, {"transactional": True, "commit": SharedCommit()}])
+async def test_a_task_that_outlives_its_handler_is_not_blamed_on_the_next_message(options, caplog, tmp_path):
     tasks, second = [], asyncio.Event()
+
+    async def write():
+        log.warning("late")
 
     async def later():
         await second.wait()
-        log.warning("late")
+        await write()
+        await asyncio.gather(write())
+        await asyncio.to_thread(log.warning, "late")
 
-    @subscriber("orders")
+    @subscriber("orders", **options)
     async def ship(order: int):
         if order == 0:
             tasks.append(asyncio.create_task(later()))
         else:
             second.set()
-            await eventually(tasks[0].done)
+            await tasks[0]
 
-    await run(ship)
-    assert ids(caplog) == [("late", None)]
+    await run(ship, 2, f"sqlite:///{tmp_path}/queue.db" if "commit" in options else "memory://")
+    assert ids(caplog) == [("late", None)] * 3
+
+
+async def test_the_first_record_of_a_blocking_handler_may_come_late(caplog):
+    @subscriber("orders", workers=1)
+    def ship(order: int):
+        if order == 2:
+            log.warning("rare")
+
+    await run(ship, 3)
+    assert ids(caplog) == [("rare", "m2")]
 
 
 async def test_the_formats_of_a_thread_and_its_own_fields(caplog):
@@ -70,7 +86,7 @@ async def test_the_formats_of_a_thread_and_its_own_fields(caplog):
         log.warning("own", extra={"message_id": "mine"})
 
     await run(ship, 1)
-    log.warning("outside")
+    log.warning("outside", extra={"subscriber": "ann@example.org"})
     packed, own, outside = (one for one in caplog.records if one.name == "shop")
     assert TextFormatter().format(packed).endswith("ship('orders'), message m0] packed")
     fields = json.loads(JsonFormatter().format(packed))
@@ -81,14 +97,14 @@ async def test_the_formats_of_a_thread_and_its_own_fields(caplog):
 
 
 async def test_a_batch(caplog):
-    @subscriber("orders", batch=Batch(2, wait=60))
+    @subscriber("orders", batch=Batch(7, wait=60))
     async def ship(orders: list[int]):
         log.warning("packed")
 
-    await run(ship)
+    await run(ship, 7)
     (record,) = (one for one in caplog.records if one.name == "shop")
-    assert record.message_ids == ["m0", "m1"]
-    assert TextFormatter().format(record).endswith("message m0 and 1 more] packed")
+    assert (record.message_ids, record.message_count) == (["m0", "m1", "m2", "m3", "m4"], 7)
+    assert TextFormatter().format(record).endswith("message m0 and 6 more] packed")
 
 
 async def test_a_child_process(capfd):

@@ -220,13 +220,13 @@ def _done(functions: list[Callable[..., Any]], job: bytes) -> bytes:
     try:
         number, args, kwargs, *work = pickle.loads(job)
         if work:  # a parent of release 0.4.0, which was upgraded while it runs, does not name the message
-            handler_process.WORK = work[0]
+            handler_process.WORK.set(work[0])
         with around_call():
             result: object = functions[number](*args, **kwargs)
     except BaseException as error:  # also SystemExit, which the parent raises
         return pickled_error(error)
     finally:
-        handler_process.WORK = None
+        handler_process.WORK.set(None)
     return pickled_answer(result)
 
 

@@ -56,6 +56,7 @@ class Threads:
         slot = SLOT.get(None)
         if slot is not None:
             slot.wait()
+            slot.share_turn()
         if self._host is None:
             job = _Job(function, args, kwargs, slot, around_call)
             running = run_sync(job.run, limiter=self._limiter if limited else CapacityLimiter(1))

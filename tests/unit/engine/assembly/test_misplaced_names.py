@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from pydantic import PostgresDsn
 
 from streamfw import App, Publisher, subscriber
 from streamfw.inbox import Inbox
@@ -20,6 +21,8 @@ async def ship(order: int): ...
     [
         ("shop", "write App(.., name='shop')"),
         ("postgres://me:secret@localhost/db", "write App(.., broker=..)"),
+        ("host=db password=secret", "write App(.., broker=..)"),
+        (PostgresDsn("postgresql://me:secret@localhost/db"), "write App(.., broker=..)"),
         (MemoryBroker(), "write App(.., broker=..)"),
         (Jobs("orders"), "write App(.., components=[..])"),
         (Inbox(), "write App(.., middleware=[..])"),

@@ -1,6 +1,7 @@
 """A missing `await` fails the message. Nothing is acknowledged, committed, marked, stored or published for it."""
 
 import asyncio
+import re
 from functools import partial
 
 import pytest
@@ -22,6 +23,11 @@ async def forgets(order: int):
 
 async def forgets_with(extra, order: int) -> None:
     return send(order)
+
+
+async def forgets_in_a_block(order: int):
+    async with asyncio.Lock():
+        return send(order)
 
 
 async def forgets_several(order: int):
@@ -77,6 +83,7 @@ HANDLER, MIDDLEWARE = "the coroutine of send() without awaiting", "called call_n
         (forgets, {"publishes": "sent"}, HANDLER),
         (forgets, {"transactional": True}, HANDLER),
         (forgets, {"middleware": [drops_result]}, HANDLER),
+        (forgets_in_a_block, {"middleware": [drops_result]}, HANDLER),
         (forgets_in_a_batch, {"batch": Batch(2, 0)}, HANDLER),
         (forgets_in_a_batch, {"batch": Batch(2, 0), "transactional": True}, HANDLER),
         (forgets_each, {"batch": Batch(2, 0)}, HANDLER),
@@ -93,6 +100,32 @@ async def test_the_message_fails(handler, options, text, caplog, tmp_path):
         await eventually(lambda: (counters := pumps_of(app)[0].counters).dead or counters.acked)
         assert pumps_of(app)[0].counters.acked == 0
     assert text in caplog.text
+    assert re.search(r"\(at \S*test_missing_await.py:\d+ in (forgets|returns_call|drops_call|__call__)", caplog.text)
+
+
+async def test_middleware_may_await_a_returned_coroutine_and_may_await_later():
+    sent, postponed = [], []
+
+    async def note(order):
+        sent.append(order)
+
+    async def finishes(message, call_next):
+        result = await call_next(message)
+        await result
+
+    async def postpones(message, call_next):
+        sending = call_next(message)
+        postponed.append(sending)
+
+    @subscriber("orders", attempts=1, middleware=[finishes])
+    async def ship(order: int):
+        return note(order)
+
+    async with App(ship, broker="memory://", publish_middleware=[postpones]).running() as app:
+        await app.publish("orders", 1)
+        await postponed[0]
+        await eventually(lambda: pumps_of(app)[0].counters.acked)
+    assert sent == [1]
 
 
 async def test_no_inbox_mark_job_result_or_reply_comes_of_it(caplog):
