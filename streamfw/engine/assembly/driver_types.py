@@ -9,20 +9,21 @@ import re
 from typing import Final
 
 from streamfw.codec.type_hints import unmarked
+from streamfw.config.brokers import schemes
 from streamfw.util.functions import Place
 
 from .unit_types import class_of
 
 __all__ = ["driver_mistake"]
 
-_PACKAGES: Final = {
-    **dict.fromkeys(("asyncpg", "psycopg", "psycopg2", "psycopg_pool", "aiopg"), "streamfw_postgres"),
-    **dict.fromkeys(("sqlite3", "aiosqlite", "streamfw_sqlite"), "streamfw_sqlite"),
-    **dict.fromkeys(("asyncmy", "aiomysql", "pymysql", "MySQLdb", "mysql"), "streamfw_mysql"),
-    "aiokafka": "streamfw_kafka",
-    **dict.fromkeys(("sqlalchemy", "databases"), "your broker's package"),
+_SCHEMES: Final = {
+    **dict.fromkeys(("asyncpg", "psycopg", "psycopg2", "psycopg_pool", "aiopg"), "postgres"),
+    **dict.fromkeys(("sqlite3", "aiosqlite"), "sqlite"),
+    **dict.fromkeys(("asyncmy", "aiomysql", "pymysql", "MySQLdb", "mysql"), "mysql"),
+    "aiokafka": "kafka",
+    **dict.fromkeys(("sqlalchemy", "databases"), ""),
 }
-"""The package that has `Transaction`, by the top module of a driver."""
+"""The scheme of the broker that has a `Transaction` for a driver, by the driver's top module. Empty: any broker."""
 _POOL: Final = re.compile(r"(Pool|Engine|sessionmaker|^Database)$")
 _CONNECTION: Final = re.compile(r"(connection(proxy)?|cursor|transaction|session|producer)$", re.IGNORECASE)
 
@@ -33,17 +34,19 @@ def driver_mistake(name: str, hint: object, transactional: bool, place: Place) -
     if kind is None:
         return None
     for base in kind.__mro__:
-        package = _PACKAGES.get(base.__module__.partition(".")[0])
+        scheme = _SCHEMES.get(base.__module__.partition(".")[0])
         is_pool = _POOL.search(base.__name__) is not None
-        if package is not None and (is_pool or _CONNECTION.search(base.__name__)):
-            advice = _advice(name, kind.__name__, package, is_pool, transactional, place)
+        if scheme is not None and (is_pool or _CONNECTION.search(base.__name__)):
+            advice = _advice(name, kind.__name__, scheme, is_pool, transactional, place)
             return f"parameter {name!r}: nothing fills a plain {kind.__name__}: {advice}"
     return None
 
 
-def _advice(name: str, kind: str, package: str, is_pool: bool, transactional: bool, place: Place) -> str:
+def _advice(name: str, kind: str, scheme: str, is_pool: bool, transactional: bool, place: Place) -> str:
     if place == "process":
         return "a handler in a process opens its own connection, in its module"
+    point = schemes().get(scheme)
+    package = "your broker's package" if point is None else point.module
     if place == "thread":
         take = f"take a Session of SQLAlchemy, or write `async def` and take Transaction from {package}"
     else:
@@ -53,6 +56,6 @@ def _advice(name: str, kind: str, package: str, is_pool: bool, transactional: bo
         return f"for the message's transaction, {take}"
     if not is_pool:
         return f"for the message's transaction, add transactional=True and {take}. For one of your own, {own}"
-    if package == "streamfw_postgres":
+    if scheme == "postgres":
         own += f", or borrow the broker's with {'SyncPool' if place == 'thread' else 'Pool'} from {package}"
     return f"{own}. For the message's transaction, {take}" if transactional else own
