@@ -3,8 +3,8 @@
 
 BROKER ?= postgres+embedded://.cache/demo
 PY := .venv/bin/python
-# Five workers suit two cores: much of their time they wait. Servers are shared between them.
-WORKERS ?= 5
+# Four workers suit two cores: much of their time they wait. Servers are shared between them.
+WORKERS ?= 4
 # Tests start hundreds of interpreters, and each would compile all sources again.
 unexport PYTHONDONTWRITEBYTECODE
 

@@ -21,6 +21,7 @@ from tests.services import postgres as services
 from tests.services import rabbit as rabbit_services
 from tests.services import redis as redis_services
 from tests.services._homes import keep_files_in_memory
+from tests.services.array_types import remembering_array_types
 
 pytest_plugins = ["tests.frozen", "tests.leaked_connections", "tests.selection", "tests.stalls"]
 
@@ -88,7 +89,7 @@ def services_directory(request: pytest.FixtureRequest) -> Path:
 @pytest.fixture(scope="session")
 def postgres(services_directory: Path) -> Iterator[services.Postgres]:
     """The newest Postgres, shared by the whole run: it must not be stopped, and its other databases not be touched."""
-    with services.shared(services.NEWEST, services_directory) as server:
+    with services.shared(services.NEWEST, services_directory) as server, remembering_array_types(server):
         yield server
 
 
