@@ -55,6 +55,7 @@ def schema(name):
     return {"$ref": f"#/components/schemas/{name}"}
 
 
+@pytest.mark.soak  # it starts node
 def test_the_official_parser_accepts_them(capsys, monkeypatch):
     monkeypatch.setattr(sys, "path", list(sys.path))
     texts = {}

@@ -23,7 +23,7 @@ DRIVERS = {
     "postgres": ("postgresql+asyncpg", "postgresql+psycopg"),
     "mysql": ("mysql+asyncmy", "mysql+pymysql"),
 }
-IN_MAKE_TEST = {"redis-sqlite", "rabbit-mysql"}
+IN_MAKE_TEST = {"redis-sqlite"}
 PAIRS = [
     pytest.param(broker, store, marks=() if f"{broker}-{store}" in IN_MAKE_TEST else pytest.mark.soak)
     for broker in BROKERS

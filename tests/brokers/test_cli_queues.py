@@ -40,6 +40,7 @@ def sqlite(tmp_path):
     return SimpleNamespace(url=f"sqlite:///{tmp_path}/shop.db")
 
 
+@pytest.mark.soak_for(kind=["kafka", "rabbit", "redis"])
 @pytest.mark.parametrize(
     ("kind", "fixture"),
     [("postgres", "database"), ("kafka", "kafka"), ("rabbit", "rabbit"), ("redis", "own_redis"), ("sqlite", "sqlite")],

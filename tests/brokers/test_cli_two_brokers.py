@@ -32,6 +32,7 @@ def letters(run, *urls):
     return [len(json.loads(run("dlq", "--json", "list", "orders.dead", "--broker", url)[1])) for url in urls]
 
 
+@pytest.mark.soak
 def test_options_before_the_subcommand_count(two):
     run, _, configured, staging = two
     purge = ("purge", "orders.dead", "--all", "--yes")

@@ -36,6 +36,7 @@ async def walked(connection, limit, **filters):
     return jobs
 
 
+@pytest.mark.soak_for(kind="postgres")
 @pytest.mark.parametrize("kind", STORES)
 async def test_the_list_shows_what_get_shows(kind, request, monkeypatch):
     @subscriber("a", workers=4, backoff=Backoff(first=3600, max=3600))

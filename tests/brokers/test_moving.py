@@ -22,7 +22,7 @@ GUIDE = Page(ROOT / "docs" / "moving.md")
 CHECK, CREATE, BEFORE_START, BEFORE_STOP = (shlex.split(one.code)[1:] for one in GUIDE.blocks if one.language == "sh")
 STORE, PUBLISHERS, ALIAS = (one.code for one in GUIDE.blocks if one.language == "toml")
 OLD, NEW = "postgres://localhost/shop", "kafka://localhost:9092"
-IN_MAKE_TEST = {"sqlite-redis", "mysql-rabbit", "postgres-kafka"}
+IN_MAKE_TEST = {"sqlite-redis"}
 DATABASES = ("sqlite", "postgres", "mysql")
 MOVES = [
     pytest.param(store, broker, marks=() if f"{store}-{broker}" in IN_MAKE_TEST else pytest.mark.soak)

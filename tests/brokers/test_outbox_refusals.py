@@ -126,6 +126,7 @@ def problem(app):
     return app.health().components["relay_default"].detail
 
 
+@pytest.mark.soak_for(site=["postgres", "postgres-wal"])
 @pytest.mark.parametrize("refusal", [lambda: Unroutable("nobody reads it"), no_right, full_queue])
 async def test_a_refused_message_holds_back_only_its_name_and_key(site, refusal, caplog):
     login = Login(got := [], placed=refusal, audited=refusal)
@@ -145,6 +146,7 @@ async def test_a_refused_message_holds_back_only_its_name_and_key(site, refusal,
         assert by_key(one for one in got if one[1] == name) == by_key(one for one in sent if one[1] == name)
 
 
+@pytest.mark.soak_for(site=["postgres", "postgres-wal"])
 @pytest.mark.parametrize("named", [False, True])
 async def test_a_relay_without_a_right_leaves_the_row_to_another(site, named, monkeypatch):
     """Both may publish "log", which must not overtake what only the other relay can send."""
@@ -208,6 +210,7 @@ def handed_over(monkeypatch):
     return moved
 
 
+@pytest.mark.soak_for(site=["postgres", "postgres-wal"])
 async def test_a_key_regains_its_order_while_an_accepted_name_still_has_held_rows(site, handed_over, monkeypatch):
     gate, accept = asyncio.Event(), LoginConnection.publish
 
@@ -279,6 +282,7 @@ async def test_held_names_share_a_call_once_each_is_accepted(sqlite_site, loses_
     assert calls[:3] == [1, 1, 18]
 
 
+@pytest.mark.soak_for(site=["postgres", "postgres-wal"])
 async def test_an_outage_keeps_the_order_across_names(site):
     login = Login(got := [], placed=lambda: Unavailable("away"))
     async with site.app(login).running() as app:
@@ -290,6 +294,7 @@ async def test_an_outage_keeps_the_order_across_names(site):
     assert by_key(got) == by_key(sent)
 
 
+@pytest.mark.soak_for(site=["postgres", "postgres-wal"])
 async def test_held_rows_are_reported_after_a_move_and_follow_an_alias(site):
     unread = {"placed": lambda: Unroutable("nobody reads it")}
     async with site.app(Login(got := [], "memory://old", **unread)).running() as app:
@@ -319,6 +324,7 @@ async def test_held_rows_fail_the_health_of_their_app_or_else_of_all(sqlite_site
         await eventually(lambda: "nobody reads it" in problem(renamed))
 
 
+@pytest.mark.soak_for(site=["postgres", "postgres-wal"])
 async def test_a_held_row_that_can_never_be_sent_becomes_a_dead_letter(site):
     login = Login(got := [], placed=lambda: Unroutable("nobody reads it"))
     async with site.app(login).running() as app:
@@ -469,6 +475,7 @@ def logins(server, request, migrated):
     return request.getfixturevalue(f"{server}_logins")
 
 
+@pytest.mark.soak_for(server=["rabbit", "redis", "postgres"])
 @pytest.mark.parametrize("server", ["rabbit", "redis", "postgres", "mysql"])
 async def test_neighbours_with_their_own_logins(server, logins, sqlite_site):
     (*brokers, reading), got = logins, set()

@@ -425,12 +425,11 @@ def _add_sparse(pair, found, rng):
 
 
 def values_of(case):
-    """Return what `each_value` must cover of a case: its values, and its source with and without an order."""
-    return {*case._asdict().items(), (case.source, case.order)}
+    return set(case._asdict().items())
 
 
 def each_value(cases):
-    """Return few of these cases that together have all their `values_of`."""
+    """Return few of these cases that together have all their values."""
     missing, found = set().union(*map(values_of, cases)), []
     while missing:
         found.append(max(cases, key=lambda case: len(values_of(case) & missing)))

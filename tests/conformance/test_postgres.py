@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from streamfw.broker import Broker
-from streamfw.testing.conformance import AppConformance, BrokerConformance
+from streamfw.testing.conformance import BrokerConformance
 from streamfw_postgres import PostgresBroker
 from streamfw_postgres.queue import Form
 from tests.services.pgbouncer import pgbouncer
@@ -67,8 +67,8 @@ class TestPostgres15(OnPostgres):
         return database15
 
 
+@pytest.mark.soak  # another form; tests/postgres/rowlock has its own tests
 @pytest.mark.usefixtures("migrated")
-@soak_inherited(AppConformance)  # tests/combinations runs apps on this form
 class TestRowLocks18(OnPostgres):
     """Every subscription by row locks."""
 

@@ -4,11 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from streamfw.brokerkit.own_tables.routes import TableRoutes
-from streamfw.testing.conformance import AppConformance
 from streamfw_postgres import PostgresBroker, QueueTable
 from streamfw_postgres.connection import PostgresConnection
 
-from .inherited import soak_inherited
 from .test_postgres import MAX_BODY, OnPostgres
 
 TABLE = """
@@ -91,7 +89,7 @@ class OnOwnTable(OnPostgres):
     test_relays_find_each_other_and_take_over_rows = None
 
 
-@soak_inherited(AppConformance)  # tests/combinations runs apps on this form
+@pytest.mark.soak  # another form; tests/own_tables has its own tests
 class TestLeases(OnOwnTable):
     form, leases = "lease", True
 

@@ -27,6 +27,7 @@ def url(request, tmp_path):
     return server.url + {"kafka": KAFKA, "mysql": "?auto_migrate=true"}.get(request.param, "")
 
 
+@pytest.mark.soak_for(url="rabbit")
 async def test_an_operator_finds_requeues_purges_and_pauses(url):
     name = f"orders-{uuid4().hex[:8]}"
     app, dead = shop(url, name, group=name), f"{name}.dead"

@@ -262,6 +262,7 @@ TESTING = {"TESTING": "1"}
 IN_A_FILE = 'DATABASES["default"]["TEST"] = {"NAME": "test.sqlite3"}'
 
 
+@pytest.mark.soak_for(runner="pytest-xdist")  # another runner
 @pytest.mark.parametrize(
     "runner",
     [
@@ -376,6 +377,7 @@ def test_without_our_application_and_with_other_servers(project):
     ]
 
 
+@pytest.mark.soak
 def test_live_needs_a_test_database_or_one_that_the_runner_has_chosen(project):
     tests = """
         import pytest

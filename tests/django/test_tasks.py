@@ -42,6 +42,7 @@ def with_tasks(project: Project) -> Project:
     return project
 
 
+@pytest.mark.soak_for(kind=["sqlite", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_tasks_with_a_real_worker(make_project: Callable[[str], Project], kind: str) -> None:
     project = with_tasks(make_project(kind))
@@ -69,6 +70,7 @@ def test_blocking_tests_run_tasks_and_leave_the_database_alone(project: Project)
     assert not (project.path / "db.sqlite3").exists()
 
 
+@pytest.mark.soak
 def test_settings_and_their_mistakes(project: Project) -> None:
     with_tasks(project).pytest("-p", "no:django", "-p", "no:streamfw", "--tb=short", "settings_cases.py")
 

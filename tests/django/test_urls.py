@@ -150,6 +150,7 @@ assert app.build().subscribers
 """
 
 
+@pytest.mark.soak_for(kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 async def test_one_app_serves_migrations_views_and_the_worker(make_project, kind):
     project = make_project(kind)
@@ -165,6 +166,7 @@ async def test_one_app_serves_migrations_views_and_the_worker(make_project, kind
     assert items == {f"{item} IMMEDIATE" for item in ("seed", "outside", "inside")}
 
 
+@pytest.mark.soak
 def test_only_a_database_with_a_broker_gets_tables(project):
     project.settings("""
         DATABASES["reports"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": "reports.sqlite3"}

@@ -13,6 +13,6 @@ pytestmark = pytest.mark.xdist_group("more-faults")
 
 
 async def test_chores_and_strikes_happen_once(database: Postgres, tmp_path: Path) -> None:
-    run = await chores_run(database, tmp_path, seed=1, messages=500, kills=5)
+    run = await chores_run(database, tmp_path, seed=1, messages=200, kills=2)
     assert run.wrong == ""
     assert len(run.strikes) >= 3

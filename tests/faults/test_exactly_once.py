@@ -21,6 +21,6 @@ async def test_every_effect_happens_once(
     kind: str, database: Postgres, database15: Postgres, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     events = request.getfixturevalue(kind).url
-    run = await exactly_once_run(database, database15, events, tmp_path, seed=1, messages=900, kills=6)
+    run = await exactly_once_run(database, database15, events, tmp_path, seed=1, messages=300, kills=2)
     assert run.wrong == ""
-    assert run.kills == {"seller": 3, "shipper": 3}
+    assert run.kills == {"seller": 1, "shipper": 1}

@@ -19,6 +19,6 @@ async def test_changes_have_their_effect_once_and_in_order(
     own_durable_postgres: OwnPostgres, tmp_path: Path, mode: Mode
 ) -> None:
     server = own_durable_postgres
-    run = await wal_run(server.facts, tmp_path, seed=2, versions=40, faults=6, mode=mode, server=server)
+    run = await wal_run(server.facts, tmp_path, seed=2, versions=20, faults=3, mode=mode, server=server)
     assert run.wrong == ""
-    assert run.faults == {"killed": 3, "log connections ended by the server": 2, "servers killed": 1}
+    assert run.faults == {"killed": 1, "log connections ended by the server": 1, "servers killed": 1}

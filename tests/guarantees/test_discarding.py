@@ -31,7 +31,11 @@ async def states(operator, ids):
     return [(await operator.jobs.get(id)).state for id in ids]
 
 
-@cells("memory-key sqlite_lease-key sqlite_own-none postgres_lease-key redis-none", CELLS)
+@cells(
+    "memory-key sqlite_lease-key sqlite_own-none postgres_lease-key postgres_own_lease-none shared_log-none "
+    "kafka_plain-none rabbit_quorum-none redis-none",
+    CELLS,
+)
 async def test_a_purge_empties_one_group_and_ends_its_jobs(cell, operator):
     connection, built = operator.app.connection(), operator.built
     if re.fullmatch(NEVER, cell.name):
@@ -67,7 +71,11 @@ async def test_a_purge_empties_one_group_and_ends_its_jobs(cell, operator):
         await cell.until_handled([late, new], OTHER)
 
 
-@cells("memory-key sqlite_lease-key sqlite_own-key postgres_lease-key redis-key", ORDERED)
+@cells(
+    "memory-key sqlite_lease-key sqlite_own-key postgres_lease-key postgres_own_lease-key shared_log-key "
+    "kafka_plain-key rabbit_quorum-key redis-key",
+    ORDERED,
+)
 async def test_the_message_that_holds_a_key_becomes_a_dead_letter(cell, operator):
     connection, options = operator.app.connection(), {"dead_letter": True, "built": operator.built}
     if re.fullmatch(NEVER, cell.name):

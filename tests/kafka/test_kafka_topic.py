@@ -154,6 +154,7 @@ async def test_missing_topics_are_made_where_asked(kafka: Kafka) -> None:
 # ------------------------------------------------------------------ a pattern
 
 
+@pytest.mark.soak
 async def test_a_pattern_is_of_whole_names_and_topics_that_come_later(kafka: Kafka) -> None:
     prefix = new_name("p")
     for name in (f"{prefix}-a", f"{prefix}-ab", f"x{prefix}-a"):
@@ -170,6 +171,7 @@ async def test_a_pattern_is_of_whole_names_and_topics_that_come_later(kafka: Kaf
         await one.expect_nothing(0.3)
 
 
+@pytest.mark.soak
 async def test_a_pattern_never_reads_its_own_dead_letters(kafka: Kafka) -> None:
     prefix = new_name("p")
     await kafka.create_topic(f"{prefix}.orders", 2)
@@ -284,6 +286,7 @@ async def test_the_lag_is_0_behind_the_markers_of_transactions(kafka: Kafka, iso
 # ------------------------------------------------------------------ gaps
 
 
+@pytest.mark.soak
 async def test_a_compacted_topic_has_gaps_and_they_are_nobodys(kafka: Kafka) -> None:
     """Positions in gaps are never handled, and do not hold the committed one up."""
     name, group = await topic(kafka, 1, **COMPACTED_AT_ONCE), new_name("group")

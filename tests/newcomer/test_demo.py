@@ -99,6 +99,7 @@ def test_demo_on_embedded_postgres_agrees_although_a_worker_is_killed(home: Path
         assert not server_runs(home)
 
 
+@pytest.mark.soak  # a rare state, with several processes
 @pytest.mark.soak_for(how=[signal.SIGTERM, signal.SIGKILL])  # another form of the same
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
 def test_demo_that_is_interrupted_leaves_nothing_behind(home: Path, how: signal.Signals) -> None:

@@ -126,6 +126,7 @@ def test_orders_behind_fastapi(folder: Path, database: Postgres, start: Start) -
         assert sql.execute("select count from stock where item = 'tea'").fetchone() == (1,)
 
 
+@pytest.mark.soak  # tests/django/test_guide.py starts a project with Django too
 @pytest.mark.parametrize("folder", ["django_orders"], indirect=True)
 def test_orders_behind_django(folder: Path, database: Postgres, start: Start) -> None:
     environ = {"DATABASE_URL": database.dsn}

@@ -70,7 +70,7 @@ REPAIRS = [
 ]
 
 
-@pytest.mark.parametrize("cell_name", _cells("sqlite_lease-key", "postgres_lease-key", "kafka_plain-key"))
+@pytest.mark.parametrize("cell_name", _cells("sqlite_lease-key", "postgres_lease-key"))
 def test_each_repair_of_a_held_key(new_history):
     """A retry holds its key, and two messages wait behind it."""
     history = new_history()

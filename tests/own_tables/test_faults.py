@@ -12,7 +12,12 @@ from tests.helpers import eventually, pumps_of
 
 from .kit import QUICKLY, Job, ack, fetch, handler_of, jobs, only, settle, without
 
+# Only in the soak: another form.
+# Only in the soak: SQLite has the same leases.
+pytestmark = [pytest.mark.soak_for(form="advisory"), pytest.mark.soak_for(db="mysql", form="lease")]
 
+
+@pytest.mark.soak_for(db="postgres")
 @pytest.mark.parametrize(
     ("role", "kind"),
     [
@@ -165,6 +170,7 @@ async def test_a_transaction_whose_statement_leaves_the_row_pending_commits_noth
     assert await db.count("effect") == 0
 
 
+@pytest.mark.soak_for(db="postgres")
 @pytest.mark.soak_for(form=["rowlock", "advisory"], transactional=True)  # another form of the same
 @pytest.mark.soak_for(form="lease", transactional=False)
 @without("sqlite")

@@ -235,6 +235,7 @@ async def test_returned_entries_need_no_poll(own_redis):
         assert ids(await free.take(1)) == sent[1:]
 
 
+@pytest.mark.soak
 async def test_many_subscribers_share_a_few_connections(own_redis, client):
     app, names = App(broker=broker_of(own_redis, poll=600)), [f"orders{number}" for number in range(158)]
     handled, go_on = asyncio.Queue(), asyncio.Event()

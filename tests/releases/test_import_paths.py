@@ -15,7 +15,12 @@ from streamfw.deprecated.imports import _IN_MANUALS, _MODULES, _MOVED, homes_of
 
 from .conftest import ROOT, only
 
-pytestmark = [pytest.mark.filterwarnings("ignore::DeprecationWarning"), pytest.mark.usefixtures("parses_source")]
+# In one worker, each release is unpacked and compiled once.
+pytestmark = [
+    pytest.mark.filterwarnings("ignore::DeprecationWarning"),
+    pytest.mark.usefixtures("parses_source"),
+    pytest.mark.xdist_group("releases"),
+]
 
 
 def modules(root):

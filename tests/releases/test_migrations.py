@@ -2,7 +2,12 @@
 
 import json
 
+import pytest
+
 from .conftest import HERE, only
+
+# In one worker, each release is unpacked and compiled once.
+pytestmark = pytest.mark.xdist_group("releases")
 
 
 @only("2c68d70f")

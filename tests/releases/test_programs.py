@@ -10,7 +10,8 @@ from tests.newcomer.blocks import Page
 from .conftest import HERE, OLD_PYTHON, in_the_soak, only
 from .surface import breaks
 
-pytestmark = pytest.mark.timeout(300)
+# In one worker, each release is unpacked and compiled once.
+pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("releases")]
 
 # Their signatures do not show the old arguments. `test_old_names` calls them in the old way.
 ADAPTED = (":Publisher.bind:", ":health_of:", "streamfw_kafka:Topic:")
@@ -49,6 +50,7 @@ def test_a_break_is_found():
     assert list(found) == ["f: a has moved", "f: b is required", "g is gone", "h: a is gone"]
 
 
+@pytest.mark.soak_for(release=["495befe", "364d440"])  # the releases in between
 def test_commands_and_flags(release):
     old, new = (set(run("-c", COMMANDS).splitlines()) for run in (release.then, release.now))
     assert "streamfw dlq purge --all" in old
@@ -76,6 +78,7 @@ async def test_page(page, empty_directory):
     assert " passed" in release.now("-m", "pytest", "-q", "--tb=short", "-o", "asyncio_mode=auto", cwd=tmp_path)
 
 
+@pytest.mark.soak_for(release="2c68d70f")  # the oldest release has the oldest contracts
 @FIRST_AND_LAST
 def test_the_broker_of_the_guide(release, tmp_path):
     if (example := release.folder / "examples/file_broker").exists():

@@ -13,7 +13,8 @@ from tests.helpers import eventually_blocking
 
 from .conftest import HERE, in_the_soak, only
 
-pytestmark = pytest.mark.timeout(300)
+# In one worker, each release is unpacked and compiled once.
+pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("releases")]
 
 
 class Deploy:

@@ -12,6 +12,9 @@ from tests.unit.jobs.kit import reaches, store_url
 
 from .conftest import HERE, in_the_soak, only
 
+# In one worker, each release is unpacked and compiled once.
+pytestmark = pytest.mark.xdist_group("releases")
+
 
 @only("2c68d70f")
 @pytest.mark.parametrize("kind", ["sqlite", in_the_soak("mysql"), in_the_soak("postgres")])

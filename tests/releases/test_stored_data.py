@@ -9,7 +9,8 @@ from tests.sqs.kit import Server, bodies
 
 from .conftest import HERE, in_the_soak, only
 
-pytestmark = pytest.mark.timeout(300)
+# In one worker, each release is unpacked and compiled once.
+pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("releases")]
 FIRST_BROKERS = ("postgres", "kafka", "rabbit")
 ALL_BROKERS = (*FIRST_BROKERS, "sqlite", "mysql", "redis", "log")
 STORES = [
@@ -97,6 +98,7 @@ def in_the_store(release, program, url, *arguments):
     return json.loads(release.now(HERE / "storing_in_a_store.py", program, "open", url, *arguments, stdin=stored))
 
 
+@pytest.mark.soak_for(apart=True, kind=["postgres", "mysql"])  # the same records
 @only("2c68d70f")
 @ON_EACH_STORE
 @pytest.mark.parametrize("apart", [False, True], ids=["as the broker", "beside the broker"])
@@ -115,6 +117,8 @@ def test_records_of_jobs_and_open_sets(release, kind, store, apart, tmp_path):
     }
 
 
+@pytest.mark.soak_for(case=["another app", "new address", "set aside"], kind="mysql")  # SQLite has every case
+@pytest.mark.soak_for(case=["another app", "new address", "set aside"], kind="postgres")
 @only("2c68d70f")
 @ON_EACH_STORE
 @pytest.mark.parametrize("case", ["same app", "another app", "new address", "set aside"])

@@ -37,6 +37,7 @@ def test_signatures(server, monkeypatch):
         server.sqs.list_queues()
 
 
+@pytest.mark.soak_for(text="is not Postgres")
 @pytest.mark.parametrize(
     ("arguments", "variables", "text"),
     [
@@ -57,6 +58,7 @@ def test_refusals_at_the_start(tmp_path, arguments, variables, text):
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.soak
 def test_one_command_keeps_its_queues_and_answers_long_polls_at_its_end(tmp_path, threads):
     with Server(tmp_path, keys=False) as server:
         queue, empty = server.queue(), server.queue()

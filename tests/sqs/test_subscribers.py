@@ -45,6 +45,7 @@ async def test_a_publisher_keeps_its_own_delay(server, store):
         assert (queue.receive(), queue.counts()) == ([], (0, 0, 2))
 
 
+@pytest.mark.soak
 async def test_another_group_loses_nothing_to_sqs_clients(other, store):
     seen = []
 

@@ -45,6 +45,7 @@ def noting(errors, outcome=Drop):
     return lambda error: errors.append(error) or outcome()
 
 
+@pytest.mark.soak_for(site="postgres")
 @pytest.mark.parametrize(
     ("site", "kind", "options", "broker"),
     [

@@ -33,6 +33,7 @@ async def handled(site, kind, work, numbers, broker=None, **options):
         await site.handled(App(handler, broker=site.with_options(**broker or {}), components=components), numbers)
 
 
+@pytest.mark.soak_for(site="postgres")
 @pytest.mark.parametrize(
     ("site", "kind", "middleware"),
     [

@@ -153,6 +153,7 @@ async def test_those_that_stay_are_as_they_were(kafka: Kafka, on: KafkaConnectio
     assert await letters.list() == []
 
 
+@pytest.mark.soak
 async def test_many_letters_in_several_partitions(kafka: Kafka, on: KafkaConnection) -> None:
     name = await dead(kafka, 3)
     ids = await bury(on, name, *numbers(range(1300)))
@@ -267,6 +268,7 @@ async def test_letters_with_header_names_that_are_no_utf8_stay_as_they_were(
 # ------------------------------------------------------------------ putting back
 
 
+@pytest.mark.soak
 async def test_the_only_group_of_a_topic_gets_it_there(kafka: Kafka, on: KafkaConnection) -> None:
     name, group = await dead(kafka), new_name("group")
     async with member(kafka, name, group):
@@ -283,6 +285,7 @@ async def test_the_only_group_of_a_topic_gets_it_there(kafka: Kafka, on: KafkaCo
     assert await letters.list() == []
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("options", [{}, {"ordered_by": "key", "transactional": True}])
 async def test_other_groups_pass_over_it(kafka: Kafka, on: KafkaConnection, options: dict[str, Any]) -> None:
     name, group, other = await dead(kafka), new_name("group"), new_name("other")
@@ -305,6 +308,7 @@ async def test_it_stays_if_its_group_is_gone_or_if_it_would_replace_a_record(kaf
             await (await on.dead_letters(f"{name}.dead")).requeue()
 
 
+@pytest.mark.soak
 async def test_other_programs_do_not_get_it(kafka: Kafka, on: KafkaConnection) -> None:
     """Their commits do not say that they pass over it: refused, with who else reads the topic, and what to do."""
     name, group, other = await dead(kafka), new_name("group"), new_name("other")
@@ -375,6 +379,7 @@ async def test_letters_of_one_group_only(kafka: Kafka, on: KafkaConnection) -> N
     assert [m.message_id for m in await letters.list()] == ids[:1]
 
 
+@pytest.mark.soak
 async def test_letters_that_are_written_again_keep_their_time(kafka: Kafka, on: KafkaConnection) -> None:
     name, group = await dead(kafka, 1), new_name("group")
     ids = await bury(on, name, *numbers(range(4)), group=group)
@@ -394,6 +399,7 @@ async def test_letters_that_are_written_again_keep_their_time(kafka: Kafka, on: 
     assert all(key != DEAD_SINCE for record in await read(kafka, name) for key, _ in record.headers)
 
 
+@pytest.mark.soak
 async def test_by_the_retry_topic_only_the_group_that_failed_gets_it(kafka: Kafka, on: KafkaConnection) -> None:
     name, other = await topic(kafka, 2), new_name("other")
     failing, seen, others = True, list[tuple[int, int, dict[str, str]]](), list[int]()
@@ -432,6 +438,7 @@ async def test_by_the_retry_topic_only_the_group_that_failed_gets_it(kafka: Kafk
         assert sorted(others) == [*range(6), 99]
 
 
+@pytest.mark.soak
 async def test_a_copy_that_a_crash_has_left_is_put_back_once(kafka: Kafka, on: KafkaConnection) -> None:
     name, group = await dead(kafka, 1), new_name("group")
     (one,) = await bury(on, name, b"1", group=group)
@@ -446,6 +453,7 @@ async def test_a_copy_that_a_crash_has_left_is_put_back_once(kafka: Kafka, on: K
     assert other
 
 
+@pytest.mark.soak
 async def test_what_is_no_dead_letter_stays(kafka: Kafka, on: KafkaConnection) -> None:
     name, group = await dead(kafka, 1), new_name("group")
     await fill(kafka, f"{name}.dead", [b"stray"])

@@ -111,6 +111,7 @@ def clock(monkeypatch):
     return fake
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("form", ["plain", "transactional", "retry topic"])
 async def test_attempts_and_pauses_continue_after_a_restart_which_is_no_crash(kafka, clock, form):
     name, attempts = await filled(kafka, 1, 1), []
@@ -177,6 +178,7 @@ async def test_a_pause_outlasts_a_crash_and_holds_only_its_key(kafka):
     assert notes.by_offset[0][:2] == (1, 0) and notes.pause_left(0) > 400
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("window", [None, 300])
 async def test_a_waiting_key_is_passed_or_named(kafka, window):
     name, seen = await topic(kafka, 1), []
@@ -197,6 +199,7 @@ async def test_a_waiting_key_is_passed_or_named(kafka, window):
             assert not pumps_of(app)[0].health().ok and "open_limit" in pumps_of(app)[0].health().detail
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("ordered_by", [None, "key"])
 async def test_care_is_limited_and_passes_messages_that_wait(kafka, monkeypatch, ordered_by):
     monkeypatch.setattr(recovery, "STEPS", 20)
@@ -220,6 +223,7 @@ async def test_care_is_limited_and_passes_messages_that_wait(kafka, monkeypatch,
     assert seen == list(range(2000))
 
 
+@pytest.mark.soak_for(release=["b6f9a05", "495befe", "364d440"])  # other releases
 async def test_a_release_takes_over_and_hands_back(kafka, release):
     name, seen = await filled(kafka, 10, 1), []
 

@@ -140,6 +140,7 @@ async def test_nor_too_far_beyond_a_message_that_never_ends(kafka: Kafka) -> Non
 # ------------------------------------------------------------------ back-pressure by bytes
 
 
+@pytest.mark.soak
 async def test_large_records_are_held_within_the_budget(kafka: Kafka) -> None:
     """64 of nearly 1 MB, in two partitions, with a budget of 4."""
     name = await topic(kafka, 2)
@@ -164,6 +165,7 @@ async def test_large_records_are_held_within_the_budget(kafka: Kafka) -> None:
     assert most <= 4 + 2 + 2  # the budget, what one getmany brought beyond it, and what is settled but not counted yet
 
 
+@pytest.mark.soak
 async def test_large_records_behind_small_ones_are_noticed(kafka: Kafka) -> None:
     """As long as all are small nobody measures them one by one."""
     name = await topic(kafka, 4)
@@ -195,6 +197,7 @@ async def test_a_record_larger_than_the_budget_comes_alone(kafka: Kafka) -> None
 # ------------------------------------------------------------------ fairness
 
 
+@pytest.mark.soak
 async def test_a_backlog_of_one_partition_does_not_starve_others(kafka: Kafka) -> None:
     """aiokafka empties what it has of one partition first: 8,000 messages before the next is looked at."""
     name = await topic(kafka, 4)
@@ -234,6 +237,7 @@ class Calls:
         monkeypatch.setattr(GroupConsumer, "commit_once", counted_commit)
 
 
+@pytest.mark.soak
 async def test_one_commit_for_many_partitions_and_none_when_nothing_moved(
     kafka: Kafka, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -54,6 +54,7 @@ def parts_of(one: Member) -> set[int]:
 # ------------------------------------------------------------------ sharing
 
 
+@pytest.mark.soak
 async def test_two_subscribers_of_an_app_in_one_group(kafka: Kafka) -> None:
     """They are members of the same group with different topics: each rebalance concerns both."""
     one, two = await filled(kafka, 60, 3), await filled(kafka, 40, 2)
@@ -112,6 +113,7 @@ async def test_who_leaves_hands_over_at_once(kafka: Kafka) -> None:
         await eventually(lambda: len(parts_of(one)) == 4)
 
 
+@pytest.mark.soak
 async def test_who_leaves_while_partitions_move_is_not_waited_for(kafka: Kafka) -> None:
     """Its join waits for a slow member, and the server reads nothing more on that connection. It leaves by another."""
     name, group = await filled(kafka, 20, 4), new_name("group")

@@ -11,6 +11,7 @@ from tests.kafka.kafka_cut import cut_everything
 from tests.kafka.kafka_kit import new_name
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("transactional", [False, True])
 async def test_processes_share_a_reply_topic(kafka, transactional):
     name, replies = await topic(kafka), await kafka.create_topic(new_name("streamfw.reply.shop"), 3)

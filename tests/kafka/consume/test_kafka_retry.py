@@ -135,6 +135,7 @@ async def test_a_long_pause_goes_by_the_retry_topic(kafka: Kafka) -> None:
     assert (headers[ATTEMPT], headers[ORIGIN_PARTITION], headers[ORIGIN_OFFSET]) == (b"2", b"1", b"0")
 
 
+@pytest.mark.soak
 async def test_a_pause_of_the_backoff_goes_there_as_well_and_survives_a_restart(kafka: Kafka) -> None:
     name, seen = await topic(kafka, 1), Seen()
 
@@ -154,6 +155,7 @@ async def test_a_pause_of_the_backoff_goes_there_as_well_and_survives_a_restart(
     assert letter[ORIGIN_ATTEMPT] == b"2"
 
 
+@pytest.mark.soak
 async def test_its_attempts_end_in_the_dead_letter_of_the_original(kafka: Kafka) -> None:
     name, seen = await topic(kafka, 2), Seen()
 
@@ -191,6 +193,7 @@ async def test_its_attempts_end_in_the_dead_letter_of_the_original(kafka: Kafka)
     }
 
 
+@pytest.mark.soak
 async def test_those_with_shorter_pauses_come_first(kafka: Kafka) -> None:
     name = await topic(kafka, 1)
     back: list[int] = []
@@ -208,6 +211,7 @@ async def test_those_with_shorter_pauses_come_first(kafka: Kafka) -> None:
     assert back == [4, 3, 2, 1, 0]
 
 
+@pytest.mark.soak
 async def test_a_retried_message_keeps_its_key_apart_though_others_may_pass(kafka: Kafka) -> None:
     """`overtaking`: later messages of the key go on, and when it comes back, it is one after another again."""
     name = await topic(kafka, 1)
@@ -313,6 +317,7 @@ async def test_more_long_pauses_than_there_is_room_for_hold_up_no_short_one(kafk
     assert sorted(again) == list(range(200, 210))
 
 
+@pytest.mark.soak
 async def test_what_waits_is_bounded_by_bytes(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
     """It is in memory: what has no room stays in the retry topic, late but not lost."""
     name, bodies = await topic(kafka, 1), [bytes([number]) * 10_000 for number in range(40)]
@@ -380,6 +385,7 @@ async def test_strange_records_on_the_retry_topic_are_due_and_first(kafka: Kafka
 # ------------------------------------------------------------------ when it cannot be published
 
 
+@pytest.mark.soak
 async def test_a_retry_that_cannot_be_published_keeps_the_original(kafka: Kafka) -> None:
     """The retry topic is deleted while running: nothing is settled, health tells it, and it goes on with a new one."""
     name, seen = await topic(kafka, 1), Seen()
@@ -414,6 +420,7 @@ async def delete_topic(kafka: Kafka, name: str) -> None:
         await admin.close()
 
 
+@pytest.mark.soak
 async def test_a_retry_while_the_server_is_away_is_kept(own_kafka: OwnKafka) -> None:
     """It comes again when the server does, by the retry topic or as it was: nothing of the group is settled before."""
     kafka = own_kafka.facts
@@ -508,6 +515,7 @@ async def test_without_a_dead_letter_they_are_discarded(kafka: Kafka) -> None:
         assert pumps_of(app)[0].counters.dropped == 4
 
 
+@pytest.mark.soak
 async def test_a_dead_letter_that_cannot_be_published_keeps_the_original(kafka: Kafka) -> None:
     """Until it can."""
     name = await topic(kafka, 1)

@@ -33,6 +33,7 @@ def run(kafka: Kafka, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
 # -- dead letters
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("verb", ["list", "show"])
 def test_letters_that_were_written_to_break_the_terminal(kafka: Kafka, run: Run, verb: str) -> None:
     """Ids and names of headers are somebody else's as well: escapes, what is no text, times that no calendar has."""
@@ -55,6 +56,7 @@ def test_letters_that_were_written_to_break_the_terminal(kafka: Kafka, run: Run,
     out.encode()  # nothing is left that is no text
 
 
+@pytest.mark.soak
 async def test_letters_beyond_our_own_limits_are_put_back_and_make_room_for_others(kafka: Kafka) -> None:
     """Kafka took them once, from whoever wrote them: they must not hold up all the others."""
     name = await topic(kafka, 1)

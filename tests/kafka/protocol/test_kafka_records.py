@@ -204,6 +204,7 @@ async def test_a_tombstone_is_none_in_a_batch_as_well(kafka: Kafka) -> None:
     assert seen == [Order(1), None]
 
 
+@pytest.mark.soak
 async def test_a_tombstone_is_itself_in_a_message_and_no_bytes_to_who_takes_bytes(kafka: Kafka) -> None:
     name = await topic(kafka, 1)
     seen: list[bytes | None] = []

@@ -7,6 +7,7 @@ from collections import defaultdict
 from typing import Any
 
 import msgspec
+import pytest
 
 from streamfw import Backoff, Batch, DeadLetter, Drop, Message, PartialFailure, Retry, subscriber
 from streamfw.message import ERROR_TYPE, ORIGIN_ATTEMPT, ORIGIN_OFFSET
@@ -124,6 +125,7 @@ class Step(msgspec.Struct):
     number: int
 
 
+@pytest.mark.soak
 async def test_a_failed_element_holds_later_ones_of_its_key(kafka: Kafka) -> None:
     """Over all its batches; other keys go on."""
     name, keys, count = await topic(kafka, 2), [f"key-{number}" for number in range(8)], 60

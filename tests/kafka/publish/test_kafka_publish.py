@@ -161,6 +161,7 @@ async def test_compression(kafka: Kafka, topic: str, codec: str) -> None:
     assert bodies(await read(kafka, topic))[:-1] == text
 
 
+@pytest.mark.soak
 async def test_compression_is_what_java_reads_and_writes(kafka: Kafka) -> None:
     """All codecs of ours in one topic for the Java consumer; and each of Java's read back."""
     topic = await kafka.create_topic(new_name(), partitions=1)
@@ -401,6 +402,7 @@ async def eventually_stored(it: Desk, topic: str) -> bool:
     return await eventually(stored)
 
 
+@pytest.mark.soak
 async def test_a_missing_topic_is_not_asked_for_with_every_message(it: Desk, requests: list[str], monkeypatch) -> None:
     monkeypatch.setattr("streamfw_kafka.admin.cluster._KEPT_MISSING", 3600.0)  # however slow the machine is
     name = new_name()
@@ -480,6 +482,7 @@ async def test_a_record_that_a_compacted_topic_refuses_is_rejected_alone(kafka: 
     assert await it.publish(topic, b"4", key="a") == ()
 
 
+@pytest.mark.soak
 async def test_a_server_with_rights_that_makes_topics_by_itself(services_directory: Path) -> None:
     """A user who lacks a right is rejected for that topic; and no topic is made by asking for it."""
     settings = {
@@ -689,6 +692,7 @@ class Chaos:
         await asyncio.gather(*self._late, return_exceptions=True)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(("seed", "patience"), [(1, 30.0), (2, 0.15)])
 async def test_whatever_breaks_the_answers_are_right(
     kafka: Kafka, monkeypatch: pytest.MonkeyPatch, seed: int, patience: float

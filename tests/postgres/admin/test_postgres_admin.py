@@ -19,6 +19,8 @@ from tests.helpers import eventually
 from tests.postgres.postgres_kit import Kit, bodies, fetch, kit, outgoing, settle
 from tests.services.postgres import Postgres
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 
 @pytest.fixture
 async def on(database: Postgres) -> AsyncIterator[Kit]:
@@ -58,6 +60,7 @@ async def test_requeue_restores_the_message_for_the_group_that_failed(on: Kit) -
     assert len(await fetch(await on.open("q", "other"))) == 1  # its own copy, not another
 
 
+@pytest.mark.soak
 async def test_requeue_all_in_batches_exactly_once_also_by_two_persons(on: Kit, database: Postgres) -> None:
     for part in range(3):
         await _dead(on, *[f"{part} {n}".encode() for n in range(400)])
@@ -93,6 +96,7 @@ async def test_letters_of_a_group_that_is_gone_stay_and_are_named(on: Kit) -> No
     assert bodies(await letters.list()) == [b"1", b"2", b"forged"]  # type: ignore[arg-type]
 
 
+@pytest.mark.soak
 async def test_each_letter_goes_back_once_however_many_groups_have_a_copy(on: Kit) -> None:
     """Also where several have one message id, and where a batch ends between two copies."""
     for group in ("one", "two", "three"):

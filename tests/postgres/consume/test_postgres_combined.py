@@ -8,6 +8,8 @@ from streamfw_postgres.consume import combined
 from tests.helpers import eventually
 from tests.postgres.postgres_kit import ack, bodies, fetch, kit
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 SILENT = """insert into streamfw.message (consumer, message_id, key, body)
 select id, 'm', $2, $1 from streamfw.consumer order by id"""
 REFUSING = """

@@ -96,6 +96,7 @@ async def test_a_restart_in_the_middle_loses_nothing(own_postgres: OwnPostgres) 
         assert bodies(await _again(source, lambda: fetch(source)))[0] == b"more"
 
 
+@pytest.mark.soak
 async def test_a_crash_of_the_server_in_the_middle_loses_nothing(own_postgres: OwnPostgres) -> None:
     async with kit(own_postgres.facts, poll=0.2) as on:
         source = await on.open("q")
@@ -235,6 +236,7 @@ async def test_nobody_listens() -> None:
     assert "s3cret" not in str(caught.value)
 
 
+@pytest.mark.soak
 async def test_too_many_connections_is_transient(own_postgres: OwnPostgres) -> None:
     facts = own_postgres.facts
     async with kit(facts) as on:

@@ -64,6 +64,7 @@ async def test_new_keys_of_a_fair_queue_begin_with_their_first_message(database)
         assert [found[key] for key in "abcde"] == [list(range(100))] * 5
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("fair", [False, True])
 @pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.soak) for n in range(1, 20))])
 async def test_order_while_keys_become_hot_and_commits_are_late(database, late, fair, seed):
@@ -94,6 +95,7 @@ async def test_order_while_keys_become_hot_and_commits_are_late(database, late, 
     assert by_key(found) == {key: list(range(count)) for key, count in sent.items()}
 
 
+@pytest.mark.soak
 async def test_ordered_claims_read_each_row_once_beside_an_open_transaction(database, late):
     async with kit(database, poll=60) as on, late.transaction(isolation="repeatable_read"):
         source = await on.open("q", ordered_by="key")
@@ -185,6 +187,7 @@ def count(runs, body):
     return sum(run[1] == body for run in runs)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("batch", [False, True])
 async def test_waiting_retries_move_with_their_shard(database, batch):
     runs, moved, lease = [], [], 7200  # a pause beyond the lease would be in the table from the start
@@ -205,6 +208,7 @@ async def test_waiting_retries_move_with_their_shard(database, batch):
                 assert [run[1:] for run in moved if run[0] == key] == [(b"bad", 2), (b"behind", 1)]
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("keys", "options"),
     [

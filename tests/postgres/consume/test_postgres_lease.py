@@ -21,6 +21,8 @@ from tests.helpers import eventually
 from tests.postgres.postgres_kit import BIG, Kit, abandon, ack, bodies, fetch, kit, outgoing, settle
 from tests.services.postgres import Postgres
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 
 @pytest.fixture
 async def on(database: Postgres) -> AsyncIterator[Kit]:
@@ -100,6 +102,7 @@ async def _counts(on: Kit, sql: str, wanted: int) -> bool:
     return (updated, hot, deleted) == (wanted, wanted, wanted)
 
 
+@pytest.mark.soak
 async def test_four_claimers_never_take_a_row_twice(database: Postgres, on: Kit) -> None:
     total = 4000
     seen: list[int] = []
@@ -355,6 +358,7 @@ async def _later(on: Kit, first: object, by: str) -> bool:
     )
 
 
+@pytest.mark.soak_for(form="rowlock")
 @pytest.mark.parametrize(
     ("form", "options"),
     [

@@ -14,6 +14,8 @@ from streamfw.outcome import ACK, DeadLetter, Retry
 from tests.postgres.postgres_kit import Kit, ack, fetch, kit
 from tests.services.postgres import Postgres
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 
 @pytest.fixture
 async def on(database: Postgres) -> AsyncIterator[Kit]:
@@ -111,6 +113,7 @@ async def test_a_row_that_is_not_ours_starts_nothing(on: Kit) -> None:
     assert await ack(source, batch[:1]) == ()
 
 
+@pytest.mark.soak
 async def test_an_open_transaction_is_its_own_lease(on: Kit) -> None:
     source, other = await on.open("q"), await on.open("q")
     await on.publish("q", b"1")

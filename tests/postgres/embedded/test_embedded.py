@@ -142,6 +142,7 @@ async def test_the_first_user_starts_a_durable_server_that_only_its_socket_reach
     assert not (home / "data" / "postmaster.pid").exists()
 
 
+@pytest.mark.soak
 async def test_what_was_written_is_there_the_next_time(home: Path) -> None:
     async with embedded(home) as facts:
         await fetch(facts, "create table t as select 42 as answer")
@@ -150,12 +151,14 @@ async def test_what_was_written_is_there_the_next_time(home: Path) -> None:
         assert again.password == facts.password
 
 
+@pytest.mark.soak
 async def test_the_path_may_be_text_and_its_parents_are_made(tmp_path: Path) -> None:
     async with embedded(str(tmp_path / "a" / "b" / "db")) as facts:
         assert facts.path == tmp_path / "a" / "b" / "db"
         assert await fetch(facts, "select 1") == 1
 
 
+@pytest.mark.soak
 @pytest.mark.usefixtures("used_before")
 async def test_settings_go_over_the_default_ones(home: Path) -> None:
     async with embedded(home, settings={"max_connections": "17", "wal_level": "logical"}) as facts:
@@ -163,6 +166,7 @@ async def test_settings_go_over_the_default_ones(home: Path) -> None:
         assert await fetch(facts, "show wal_level") == "logical"
 
 
+@pytest.mark.soak
 @pytest.mark.usefixtures("used_before")
 async def test_the_end_of_the_last_user_disconnects_clients_with_open_transactions(home: Path) -> None:
     async with embedded(home) as facts:
@@ -175,6 +179,7 @@ async def test_the_end_of_the_last_user_disconnects_clients_with_open_transactio
         assert await fetch(facts, "select count(*) from t") == 0
 
 
+@pytest.mark.soak
 @pytest.mark.usefixtures("used_before")
 async def test_an_error_in_the_body_stops_the_server_and_passes(home: Path) -> None:
     with pytest.raises(LookupError, match="the body's"):
@@ -183,6 +188,7 @@ async def test_an_error_in_the_body_stops_the_server_and_passes(home: Path) -> N
     assert server(home).state() is State.STOPPED
 
 
+@pytest.mark.soak
 async def test_starting_does_not_block_the_event_loop(home: Path) -> None:
     turns = 0
 
@@ -202,6 +208,7 @@ async def test_starting_does_not_block_the_event_loop(home: Path) -> None:
 # ---------------------------------------------------------------------- modes, accounts, passwords
 
 
+@pytest.mark.soak
 async def test_modes(tmp_path: Path, home: Path) -> None:
     above = [tmp_path, *tmp_path.parents]
     before = [mode(path) for path in above]
@@ -215,6 +222,7 @@ async def test_modes(tmp_path: Path, home: Path) -> None:
     assert [mode(path) for path in above] == before
 
 
+@pytest.mark.soak
 async def test_the_mode_of_a_directory_that_was_there_stays(home: Path) -> None:
     home.mkdir(mode=0o700)
     async with embedded(home) as facts:
@@ -266,6 +274,7 @@ async def test_the_password_is_in_no_error(home: Path) -> None:
         chain = chain.__cause__ or chain.__context__
 
 
+@pytest.mark.soak
 async def test_root_runs_the_server_as_a_plain_account_others_as_themselves(home: Path) -> None:
     expected = plain_account()
     assert expected.uid != 0
@@ -318,6 +327,7 @@ async def test_a_path_where_the_servers_account_cannot_go(tmp_path: Path) -> Non
 # ---------------------------------------------------------------------- long paths
 
 
+@pytest.mark.soak
 async def test_a_path_too_long_for_a_socket(tmp_path: Path) -> None:
     home = tmp_path / ("long-" * 20) / ("path-" * 20)
     async with embedded(home) as facts, embedded(home) as joined:
@@ -333,6 +343,7 @@ async def test_a_path_too_long_for_a_socket(tmp_path: Path) -> None:
 # ---------------------------------------------------------------------- several users
 
 
+@pytest.mark.soak
 @pytest.mark.usefixtures("used_before")
 async def test_two_users_in_one_process(home: Path) -> None:
     async with embedded(home) as first:
@@ -356,6 +367,7 @@ async def test_two_processes_share_and_the_last_stops(home: Path) -> None:
         assert Shared(home).users() == []
 
 
+@pytest.mark.soak
 @pytest.mark.usefixtures("used_before")
 async def test_the_first_is_killed_and_the_last_stops_the_server(home: Path) -> None:
     async with user(home) as first, user(home) as second:
@@ -481,6 +493,7 @@ async def test_a_cancelled_start_leaves_nothing_behind(home: Path) -> None:
         assert await fetch(facts, "select 1") == 1
 
 
+@pytest.mark.soak
 @pytest.mark.usefixtures("used_before")
 async def test_a_cancelled_user_stops_the_server(home: Path) -> None:
     used = asyncio.Event()
@@ -498,6 +511,7 @@ async def test_a_cancelled_user_stops_the_server(home: Path) -> None:
     assert server(home).state() is State.STOPPED
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGQUIT])
 @pytest.mark.usefixtures("used_before")
 async def test_a_server_that_crashed_starts_again_with_what_was_committed(home: Path, how: signal.Signals) -> None:
@@ -509,6 +523,7 @@ async def test_a_server_that_crashed_starts_again_with_what_was_committed(home: 
     assert server(home).state() is State.STOPPED
 
 
+@pytest.mark.soak
 @pytest.mark.usefixtures("used_before")
 async def test_a_stale_pid_file_whose_pid_is_somebody_else_now(home: Path) -> None:
     async with embedded(home):
@@ -605,6 +620,7 @@ async def test_a_frozen_server_is_stopped_by_force(home: Path) -> None:
         assert await fetch(facts, "select 1") == 1
 
 
+@pytest.mark.soak
 async def test_a_user_that_hangs_while_it_starts_the_server_is_named(home: Path) -> None:
     async with user(home) as first:
         shared = Shared(home, patience=0.1)
@@ -651,6 +667,7 @@ async def refused(home: Path, match: str, **options: object) -> None:
     assert str(home) in str(caught.value)
 
 
+@pytest.mark.soak
 @pytest.mark.usefixtures("used_before")
 async def test_data_of_another_version_is_left_alone(home: Path) -> None:
     async with embedded(home):
@@ -729,6 +746,7 @@ async def test_without_the_wheel_the_extra_is_named(home: Path, monkeypatch: pyt
             pass
 
 
+@pytest.mark.soak
 def test_the_wheels_python_is_not_imported() -> None:
     code = (
         "import asyncio, sys, streamfw_postgres.embedded.connecting as e, streamfw_postgres.embedded.binaries as b\n"
@@ -836,6 +854,7 @@ async def test_a_server_that_was_killed_is_started_again_while_its_app_runs(home
         await eventually(lambda: 2 in seen, deadline=60)
 
 
+@pytest.mark.soak
 @pytest.mark.usefixtures("used_before")
 async def test_a_hundred_subscribers_start(home: Path) -> None:
     def handler(number: int) -> Any:

@@ -18,6 +18,7 @@ from tests.services.postgres import Postgres
 WEEK = timedelta(days=7)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("form", "options"),
     [

@@ -17,6 +17,8 @@ from tests.helpers import eventually
 from tests.postgres.postgres_kit import Kit, ack, bodies, fetch, kit, outgoing
 from tests.services.postgres import Postgres
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 
 @pytest.fixture
 async def on(database: Postgres) -> AsyncIterator[Kit]:
@@ -211,6 +213,7 @@ async def test_single_publishes_of_many_tasks_coalesce(on: Kit) -> None:
     assert {bytes(r["body"]) for r in await on.rows("body")} == {str(n).encode() for n in range(500)}
 
 
+@pytest.mark.soak
 async def test_what_one_publishes_stays_in_order_also_in_a_crowd(on: Kit) -> None:
     source = await on.open("q")
 

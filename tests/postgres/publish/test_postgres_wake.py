@@ -16,6 +16,8 @@ from tests.helpers import eventually
 from tests.postgres.postgres_kit import BIG, Kit, ack, bodies, fetch, kit, outgoing, settle
 from tests.services.postgres import Postgres
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 SILENT = "insert into streamfw.message (consumer, message_id, body) select id, '', 'x' from streamfw.consumer"
 
 

@@ -17,6 +17,8 @@ from tests.helpers import eventually
 from tests.postgres.postgres_kit import Kit, RecordingPump, abandon, ack, bodies, fetch, kit, outgoing, settle
 from tests.services.postgres import Postgres
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 
 @pytest.fixture
 async def on(database: Postgres) -> AsyncIterator[Kit]:
@@ -208,6 +210,7 @@ async def test_a_journal_of_another_server_is_folded_like_any(on: Kit) -> None:
     await eventually(lambda: _empty(on))
 
 
+@pytest.mark.soak
 async def test_claims_of_many_notice_the_dead_whoever_comes_first(on: Kit) -> None:
     """Every row of a dead claim is handed out once more, and by nobody as if for the first time."""
     await on.connection.publish([outgoing("q") for _ in range(400)])

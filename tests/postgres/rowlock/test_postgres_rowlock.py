@@ -24,6 +24,8 @@ from tests.helpers import eventually, worked_off
 from tests.postgres.postgres_kit import Kit, RecordingPump, ack, bodies, fetch, kit, outgoing, settle
 from tests.services.postgres import Postgres
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 
 @pytest.fixture
 async def on(database: Postgres) -> AsyncIterator[Kit]:
@@ -124,6 +126,7 @@ async def test_what_was_published_since_the_last_commit_is_seen(on: Kit) -> None
     assert bodies(await fetch(source)) == [b"2", b"leased"]
 
 
+@pytest.mark.soak
 async def test_claimers_of_both_forms_never_take_a_row_twice(on: Kit) -> None:
     total = 4000
     seen: list[int] = []
@@ -275,6 +278,7 @@ async def _later(on: Kit, first: object) -> bool:
     return bool(await on.sql.fetchval(sql, first))
 
 
+@pytest.mark.soak
 async def test_a_slow_handler_among_ten_thousand_delays_nobody(database: Postgres) -> None:
     """The rows of all others are deleted, and no lock is left, while it still runs."""
     ended: set[int] = set()

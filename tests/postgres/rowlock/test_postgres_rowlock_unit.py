@@ -21,6 +21,8 @@ from tests.helpers import eventually
 from tests.postgres.postgres_kit import Kit, ack, bodies, fetch, kit, settle
 from tests.services.postgres import Postgres
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 
 @pytest.fixture
 async def on(database: Postgres) -> AsyncIterator[Kit]:
@@ -241,6 +243,7 @@ async def test_close_rolls_back_a_handler_that_did_not_end(on: Kit) -> None:
     await unit.__aexit__(None, None, None)
 
 
+@pytest.mark.soak
 async def test_an_app_of_transactional_handlers(database: Postgres) -> None:
     failed: set[int] = set()
 

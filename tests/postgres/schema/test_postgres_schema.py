@@ -35,6 +35,7 @@ def test_versions_are_in_order_and_never_skip() -> None:
     assert all(m.compatible_from <= m.version for m in MIGRATIONS)
 
 
+@pytest.mark.soak
 async def test_the_plan_is_the_sql_and_changes_nothing(database: Postgres) -> None:
     broker = PostgresBroker(database.dsn, schema="my_own")
     plan = await migrate(broker, plan=True)
@@ -51,6 +52,7 @@ async def test_the_plan_is_the_sql_and_changes_nothing(database: Postgres) -> No
         await connection.close()
 
 
+@pytest.mark.soak
 async def test_many_at_once_apply_each_step_once(database: Postgres) -> None:
     applied = await asyncio.gather(*(migrate(PostgresBroker(database.dsn)) for _ in range(5)))
     steps = [step for one in applied for step in one]
@@ -130,6 +132,7 @@ def test_what_a_release_accepts() -> None:
             check_version(version, compatible, "s", known=3)
 
 
+@pytest.mark.soak
 async def test_an_embedded_server_migrates_by_itself(tmp_path: object) -> None:
     broker = PostgresBroker(f"postgres+embedded://{tmp_path}/db")
     async with broker.connect() as connection:

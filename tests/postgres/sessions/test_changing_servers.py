@@ -74,6 +74,7 @@ async def test_an_address_leads_to_a_standby_for_a_while(primary):
                     await role.fetch("delete from streamfw.message")
 
 
+@pytest.mark.soak
 async def test_a_changed_password_is_an_outage_on_every_path(primary):
     handled, facts = set(), primary.facts.over_tcp()
 

@@ -23,6 +23,7 @@ CUT = """select pg_terminate_backend(pid, 60000) from pg_stat_activity
     where datname = current_database() and pid <> pg_backend_pid()"""
 
 
+@pytest.mark.soak_for(subscribes=True)
 @pytest.mark.parametrize("subscribes", [False, True])
 @pytest.mark.parametrize("fault", ["certificate verify failed", "password_file"])
 async def test_an_app_outlasts_a_wrong_file(database15, tmp_path, subscribes, fault):

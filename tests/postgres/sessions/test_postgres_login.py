@@ -77,6 +77,7 @@ async def test_keepalives_reach_the_socket(role, query, interval):
     await connection.close()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("more", ["", "sslmode=verify-full", BOUND])
 async def test_the_certificates_of_the_system(role, other, monkeypatch, more):
     query = f"sslrootcert=system&{more}"
@@ -214,6 +215,7 @@ async def test_a_bound_login_fails_like_any_other(role):
         assert await encrypted(role.url(f"{BOUND}&target_session_attrs=prefer-standby", host=hosts))
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("option", ["password_file", "password_function"])
 async def test_a_configured_app_outlives_its_password(role, tmp_path, monkeypatch, option):
     """Queues, the handlers' pool and the log each log in again, with channel binding."""

@@ -39,6 +39,7 @@ async def on(database: Postgres) -> AsyncIterator[Kit]:
 # ------------------------------------------------------------------ transactions
 
 
+@pytest.mark.soak
 @pytest.mark.soak_for(options={})  # the ordered case has the same faults
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize(

@@ -85,6 +85,7 @@ async def test_a_pool_of_statements_is_refused(database):
         await PostgresBroker(pooled.dsn).database().connect("testing", {})
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("server", ["database", "database15"])
 def test_an_app_leaves_nothing_on_server_processes(request, server, caplog):
     handled = []

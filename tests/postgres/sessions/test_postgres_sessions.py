@@ -88,6 +88,7 @@ create function public.coalesced(int, unknown_) returns int language sql as 'sel
 """
 
 
+@pytest.mark.soak
 @forms
 async def test_functions_of_a_hostile_schema_are_never_called(database: Postgres, form: Form) -> None:
     admin = await database.connect()
@@ -164,6 +165,7 @@ async def test_a_role_that_may_only_read_is_refused_at_the_start(database: Postg
             pytest.fail("it may not write")
 
 
+@pytest.mark.soak
 @forms
 @pytest.mark.parametrize("setting", ["transaction_timeout", "idle_in_transaction_session_timeout"])
 async def test_a_transaction_that_the_server_ended_is_a_failed_attempt(

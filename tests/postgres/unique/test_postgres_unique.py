@@ -120,6 +120,7 @@ async def test_keys_of_finished_messages_are_removed(
             await connection.close()
 
 
+@pytest.mark.soak
 async def test_without_its_migration_only_unique_messages_are_refused(database: Postgres) -> None:
     broker = PostgresBroker(database.dsn)
     await migrate(broker)

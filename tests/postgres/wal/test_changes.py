@@ -151,6 +151,7 @@ async def test_another_process_takes_over(server: Postgres, sql: asyncpg.Connect
     assert seen[100:] == [("first", number) for number in range(101, 201)]
 
 
+@pytest.mark.soak
 async def test_processes_that_create_the_slot_together(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     seen: list[int] = []
 
@@ -167,6 +168,7 @@ async def test_processes_that_create_the_slot_together(server: Postgres, sql: as
         await eventually(lambda: seen == [1])
 
 
+@pytest.mark.soak
 async def test_a_lost_connection_repeats_nothing(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     """Changes that are here already are not taken again."""
     seen: Counter[int] = Counter()
@@ -209,6 +211,7 @@ async def test_what_is_not_settled_comes_again(server: Postgres, sql: asyncpg.Co
         await eventually(lambda: sorted(seen) == [6, 7, 8])
 
 
+@pytest.mark.soak
 async def test_effects_in_the_same_database_happen_once(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     await sql.execute("create table shipped (id int)")
     await migrate(PostgresBroker(server.dsn))
@@ -326,6 +329,7 @@ async def test_a_publication_of_some_rows_and_columns(server: Postgres, sql: asy
     assert seen == [{"id": 6}, {"id": 7}, {"id": 8}]
 
 
+@pytest.mark.soak
 async def test_a_large_transaction_waits_outside(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     """Far larger than what may wait in the process."""
     seen = 0

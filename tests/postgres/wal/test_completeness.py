@@ -22,6 +22,7 @@ TEXTS = f"""create table t (id int primary key, n int, big text);
 insert into t select g, 0, {LARGE.format(150)} from generate_series(1, 40) g"""
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("by_hand", [False, True])
 async def test_a_new_slot_starts_the_copy_again(server, sql, by_hand):
     await sql.execute(TEN)

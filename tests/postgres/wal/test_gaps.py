@@ -140,6 +140,7 @@ async def test_the_records_of_an_earlier_release(server, sql, caplog):
     assert ["was out of it" in reason for reason in await shop.gaps()] == [True]
 
 
+@pytest.mark.soak
 @newest
 async def test_status_shows_the_backlog_in_the_log(server, sql, command):
     shop = Shop(server.dsn, server.database)
@@ -156,6 +157,7 @@ async def test_status_shows_the_backlog_in_the_log(server, sql, command):
         await visitor.sees(f"/queue?name=orders&group={server.database}", "has a gap", "Behind in the log")
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("case", "reported"),
     [

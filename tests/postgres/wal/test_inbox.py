@@ -1,5 +1,7 @@
 """Changes keep apart under an inbox."""
 
+import pytest
+
 from streamfw import subscriber
 from streamfw.inbox import Inbox
 from streamfw_postgres import Wal
@@ -8,6 +10,7 @@ from tests.helpers import eventually
 from .kit import Order, app_of
 
 
+@pytest.mark.soak
 async def test_a_table_and_its_slot_that_are_created_again(server, sql):
     seen = []
     slots = "from pg_replication_slots where database = current_database()"

@@ -133,6 +133,7 @@ async def test_an_inbox_tells_changes_at_one_position_apart(store, database, tmp
     assert new == [True, False, True, False, True, False]
 
 
+@pytest.mark.soak_for(server="database15")
 @pytest.mark.parametrize("by_schema", [False, True])
 async def test_a_table_that_left_its_publication_is_reported_once(server, sql, caplog, by_schema):
     what = "tables in schema shop" if by_schema else "table shop.orders"

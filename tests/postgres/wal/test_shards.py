@@ -84,6 +84,7 @@ async def test_processes_share_the_changes_of_a_table(server: Postgres, sql: asy
         await eventually(lambda: all(seen[row][-1:] == ["deleted"] for row in rows), 30)
 
 
+@pytest.mark.soak
 async def test_a_process_with_its_share_does_not_ask_for_other_shards(server, sql, monkeypatch):
     def member():
         @subscriber(Wal("orders", shards=SHARDS))
@@ -106,6 +107,7 @@ async def test_a_process_with_its_share_does_not_ask_for_other_shards(server, sq
         await eventually(rests)
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(150)
 async def test_a_paused_subscriber_leaves_its_shards_to_others(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     def member() -> App:

@@ -252,6 +252,7 @@ async def test_a_relay_without_log_host_serves_a_publisher_with_it() -> None:
                 assert web.health().ok
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
     ("kind", "setting"),
     [

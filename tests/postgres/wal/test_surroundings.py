@@ -236,6 +236,7 @@ def test_mistakes(sources, said):
         app.build()
 
 
+@pytest.mark.soak
 async def test_other_encodings_and_prepared_transactions(services_directory):
     with own(NEWEST, services_directory, settings={"max_prepared_transactions": "1"}) as started:
         how = "template template0 encoding win1252 locale_provider libc locale 'C'"

@@ -109,6 +109,7 @@ async def kept(connection: RabbitConnection, other: Raw, count: int, **options: 
         yield dead
 
 
+@pytest.mark.soak
 async def test_dead_letters_are_kept_until_a_group_subscribes(connection: RabbitConnection, other: Raw) -> None:
     async with kept(connection, other, 250, key="k", headers={"tenant": "a"}) as dead:
         async with member(connection, dead, "first") as first:
@@ -138,6 +139,7 @@ async def test_taking_over_does_not_take_a_round_trip_a_letter(
         assert written.count("get") == 6, "three pages of 32, one of 4, and twice that there are no more"
 
 
+@pytest.mark.soak
 async def test_who_leaves_while_it_takes_over_leaves_each_letter_once_and_in_order(
     connection: RabbitConnection, other: Raw, written: list[str]
 ) -> None:
@@ -152,6 +154,7 @@ async def test_who_leaves_while_it_takes_over_leaves_each_letter_once_and_in_ord
         await other.left(dead, 0)
 
 
+@pytest.mark.soak
 async def test_a_name_whose_last_group_is_withdrawn(connection: RabbitConnection, other: Raw) -> None:
     name = new_name()
     async with member(connection, name, dead_letter=f"{name}.dead"):
@@ -237,6 +240,7 @@ async def test_what_the_server_put_aside_tells_why_and_goes_back(connection: Rab
         await taker.acknowledge([delivery])
 
 
+@pytest.mark.soak
 async def test_who_kills_its_process_each_time_ends_as_a_dead_letter(connection: RabbitConnection, other: Raw) -> None:
     name = new_name()
     dead = f"{name}.dead"
@@ -270,6 +274,7 @@ async def other_get(channel: AbstractChannel, queue: str) -> DeliveredMessage | 
 # ---------------------------------------------------------------------- what a person does
 
 
+@pytest.mark.soak
 async def test_listing_takes_nothing_away_and_keeps_the_order(connection: RabbitConnection, other: Raw) -> None:
     name = new_name()
     dead = f"{name}.dead"
@@ -333,6 +338,7 @@ async def test_a_queue_that_goes_while_it_is_looked_at(connection: RabbitConnect
         await look()
 
 
+@pytest.mark.soak
 async def test_letters_of_a_queue_and_of_a_group_go_back_where_they_came_from(connection: RabbitConnection) -> None:
     source = RabbitQueue(new_name("queue"), exchange=Exchange(new_name("events")), bind="#")
     name, dead = new_name(), new_name("dead")

@@ -23,6 +23,9 @@ from tests.rabbit.rabbit_kit import Tap, TransportName, ended, publish, rig, sen
 from tests.services.proxy import Proxy
 from tests.services.rabbit import Rabbit
 
+# Only in the soak: the fallback transport.
+pytestmark = pytest.mark.soak_for(transport="aiormq")
+
 # ---------------------------------------------------------------------- messages
 
 
@@ -387,6 +390,7 @@ async def test_direct_reply_to(rabbit: Rabbit, transport: TransportName) -> None
         assert (answer.body, answer.properties.correlation_id, answer.consumer_tag) == (b"answer", "7", "replies")
 
 
+@pytest.mark.soak
 async def test_three_channels_calls_and_large_bodies_on_one_connection(
     rabbit: Rabbit, transport: TransportName
 ) -> None:

@@ -28,6 +28,9 @@ from tests.rabbit.rabbit_kit import Rig, Tap, TransportName, ended, options, pub
 from tests.services.proxy import Proxy
 from tests.services.rabbit import OwnRabbit, Rabbit
 
+# Only in the soak: the fallback transport.
+pytestmark = pytest.mark.soak_for(transport="aiormq")
+
 
 @pytest.fixture
 def node(own_rabbit: OwnRabbit) -> OwnRabbit:
@@ -154,6 +157,7 @@ async def test_a_peer_that_fell_silent(rabbit: Rabbit) -> None:
                 await r.supervisor.connected(10)
 
 
+@pytest.mark.soak
 async def test_a_busy_connection_is_alive_to_the_library(rabbit: Rabbit, monkeypatch: pytest.MonkeyPatch) -> None:
     """It sees none of the frames that the lane takes, and ends a connection that it takes for dead. Here after 2 s."""
     monkeypatch.setattr(aiormq.Connection, "HEARTBEAT_GRACE_MULTIPLIER", 1)
@@ -600,6 +604,7 @@ async def test_closing_a_blocked_connection(node: OwnRabbit) -> None:
             await asyncio.to_thread(node.alarm, False)
 
 
+@pytest.mark.soak
 async def test_a_node_that_is_restarted(node: OwnRabbit) -> None:
     """Both transports come back, and are consuming again."""
     async with rig(node.facts, "aiormq") as slow, rig(node.facts, "fast") as fast:

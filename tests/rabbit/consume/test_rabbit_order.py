@@ -104,6 +104,7 @@ async def test_a_key_fails_for_longer_than_the_servers_timeout(
         await other.left(queue.name, 0)
 
 
+@pytest.mark.soak
 @FORMS
 async def test_slow_handlers_outlast_the_servers_timeout_and_a_deploy(
     own_rabbit: OwnRabbit, kind: Kind, batch: bool, transport: TransportName
@@ -141,6 +142,7 @@ async def test_slow_handlers_outlast_the_servers_timeout_and_a_deploy(
     assert (ended[20], ended[-1]) == ((20, "old"), (299, "new"))
 
 
+@pytest.mark.soak
 @FORMS
 @pytest.mark.parametrize("fault", ["cut", pytest.param("black_hole", marks=pytest.mark.soak)])
 async def test_a_handler_is_cancelled_before_another_process_has_its_key(
@@ -176,6 +178,7 @@ async def test_a_handler_is_cancelled_before_another_process_has_its_key(
             assert (events[:3], handled) == (["old begins", "old ends", "new begins"], list(range(20)))
 
 
+@pytest.mark.soak
 async def test_a_process_with_a_smaller_prefetch_takes_the_larger_one(rabbit: Rabbit) -> None:
     """It would take a part of the returned messages, and return them behind the others."""
     queue = RabbitQueue(new_name())

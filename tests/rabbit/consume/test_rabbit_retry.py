@@ -330,6 +330,7 @@ async def test_a_group_that_is_withdrawn_leaves_no_retry_queues(connection: Rabb
 # ---------------------------------------------------------------------- what goes back unhandled
 
 
+@pytest.mark.soak
 async def test_what_nobody_has_fetched_is_published_again_before_the_limit(
     connection: RabbitConnection, other: Raw
 ) -> None:

@@ -349,6 +349,7 @@ async def test_every_subscriber_consumes_again_after_a_restart(own_rabbit: OwnRa
         await eventually(lambda: all(numbers == set(range(51)) for numbers in handled.values()), 20)
 
 
+@pytest.mark.soak
 async def test_one_consumer_of_an_order_at_a_time(connection: RabbitConnection, rabbit: Rabbit) -> None:
     """Two members of an ordered group; the one that has the queue is cut off, and the other goes on, in order."""
     name = new_name()

@@ -99,6 +99,7 @@ async def test_what_does_not_fit_into_a_retry_queue_waits_in_the_process(
     assert not await other.exists(f"{name}.shop.retry.1000")
 
 
+@pytest.mark.soak
 async def test_a_key_that_is_no_text_travels_as_the_bytes_it_was(
     rabbit: Rabbit, transport: TransportName, other: Raw, stranger: Rig
 ) -> None:
@@ -118,6 +119,7 @@ async def test_a_key_that_is_no_text_travels_as_the_bytes_it_was(
     assert letter.routing_key == f"{name}.dead", "the key is none that AMQP could route by"
 
 
+@pytest.mark.soak
 async def test_a_body_beyond_our_own_limit_is_no_reason_to_keep_it(
     rabbit: Rabbit, transport: TransportName, other: Raw, stranger: Rig
 ) -> None:

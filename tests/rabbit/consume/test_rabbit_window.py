@@ -21,6 +21,9 @@ from tests.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, out
 from tests.rabbit.rabbit_kit import TransportName
 from tests.services.rabbit import OwnRabbit, Rabbit
 
+# Only in the soak: the fallback transport.
+pytestmark = pytest.mark.soak_for(transport="aiormq")
+
 
 def window(source: RabbitQueue | None = None, timeout: float = 1800.0, **options: Any) -> Window:
     subscription = Subscription("q", source=source, **options)
@@ -166,6 +169,7 @@ def test_where_nothing_is_won_or_something_lost_no_channel_is_begun_anew(options
 # ---------------------------------------------------------------------- on a server
 
 
+@pytest.mark.soak
 async def test_a_quick_consumer_grows_and_loses_nothing(connection: RabbitConnection, other: Raw) -> None:
     name = new_name()
     async with member(connection, name, workers=1) as taker:
@@ -183,6 +187,7 @@ async def test_a_quick_consumer_grows_and_loses_nothing(connection: RabbitConnec
         await other.left(f"{name}.shop", 0)
 
 
+@pytest.mark.soak
 async def test_a_quick_handler_soon_has_all_it_may(rabbit: Rabbit, transport: TransportName, other: Raw) -> None:
     name, prefetches = new_name(), set()
     handled: list[int] = []
@@ -285,6 +290,7 @@ async def test_an_order_of_large_bodies_keeps_its_prefetch_and_warns(
 # ---------------------------------------------------------------------- the server's time
 
 
+@pytest.mark.soak
 async def test_what_cannot_begin_in_time_is_given_back_once(
     rabbit: Rabbit, transport: TransportName, other: Raw, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -314,6 +320,7 @@ async def test_what_cannot_begin_in_time_is_given_back_once(
     await other.left(name, 0)
 
 
+@pytest.mark.soak
 async def test_no_message_waits_for_slow_handlers_until_the_server_takes_it_back(
     own_rabbit: OwnRabbit, caplog: pytest.LogCaptureFixture
 ) -> None:

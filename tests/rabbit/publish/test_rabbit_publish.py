@@ -308,6 +308,7 @@ async def test_a_connection_that_is_cut_with_answers_out(rabbit: Rabbit, transpo
         assert {b"before", b"after"} <= bodies <= {b"before", b"under way", b"after"}
 
 
+@pytest.mark.soak
 async def test_a_server_that_is_away_is_unavailable_in_time(own_rabbit: OwnRabbit) -> None:
     async with (
         connected(own_rabbit.facts, publish_timeout=3.0, connect_timeout=3.0) as connection,
@@ -333,6 +334,7 @@ async def test_a_server_that_is_away_is_unavailable_in_time(own_rabbit: OwnRabbi
         await eventually(well, 20)
 
 
+@pytest.mark.soak
 @pytest.mark.soak_for(transport="aiormq")  # the fallback transport
 async def test_a_queue_that_confirms_nothing_keeps_no_other_from_publishing(
     own_rabbit: OwnRabbit, transport: TransportName

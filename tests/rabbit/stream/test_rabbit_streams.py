@@ -150,6 +150,7 @@ async def next_second() -> datetime:
     return second
 
 
+@pytest.mark.soak
 async def test_a_time(on: Desk) -> None:
     await on.make()
     await on.fill(5)
@@ -286,6 +287,7 @@ async def test_a_cut_takes_nothing_away(rabbit: Rabbit, transport: str) -> None:
         assert on.stored() == 10
 
 
+@pytest.mark.soak
 async def test_an_app_that_is_cut_again_and_again_handles_each_once(rabbit: Rabbit) -> None:
     seen: list[int] = []
 
@@ -406,6 +408,7 @@ async def test_who_was_ousted_stores_nothing_any_more(rabbit: Rabbit, on: Desk) 
         assert not await thief.is_ours()
 
 
+@pytest.mark.soak
 async def test_a_process_that_is_killed_is_followed_from_what_it_stored(rabbit: Rabbit, database: Postgres) -> None:
     store = PostgresOffsets(database.dsn)
     async with desk(rabbit, store) as on:
@@ -704,6 +707,7 @@ async def test_a_new_stream_that_cannot_be_stored_is_no_old_one_for_that(
         assert offsets(await one.take(30)) == list(range(30))
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("place", ["memory", "postgres"])
 async def test_a_stream_that_was_made_anew_while_the_group_was_away(
     rabbit: Rabbit, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture, place: str
@@ -768,6 +772,7 @@ async def test_both_transports_know_a_message_again(rabbit: Rabbit, caplog: pyte
     assert "made anew" not in caplog.text
 
 
+@pytest.mark.soak
 async def test_offsets_in_the_stream_itself_go_with_it(rabbit: Rabbit) -> None:
     async with desk(rabbit, ServerOffsets(rabbit.stream_url)) as on, raw(rabbit) as other:
         async with reader(on) as one:
@@ -991,6 +996,7 @@ def test_what_a_stream_can_do() -> None:
     }
 
 
+@pytest.mark.soak
 async def test_offsets_in_the_stream_itself(rabbit: Rabbit) -> None:
     """What is stored there takes offsets, so there are gaps."""
     async with desk(rabbit, ServerOffsets(rabbit.stream_url)) as on:

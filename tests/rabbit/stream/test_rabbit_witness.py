@@ -39,6 +39,7 @@ def test_what_does_not_serve_is_none(text: str | None) -> None:
     assert StreamIdentity.of(text, 10, 5) is None
 
 
+@pytest.mark.soak
 @given(st.lists(st.one_of(st.integers(1, 4), st.lists(st.integers(0, 30), max_size=8)), max_size=40))
 def test_what_is_stored_was_seen_and_lies_below_the_watermark(steps: list[int | list[int]]) -> None:
     mark, trail = Watermark(0), Trail()

@@ -238,6 +238,7 @@ async def foreign(order: int) -> None: ...
 """
 
 
+@pytest.mark.soak
 def test_handlers_that_no_app_has(tmp_path: Path) -> None:
     said = output_of(tmp_path, "-m", "streamfw.cli", "run", "shop:app", shop=SHOP, elsewhere=ELSEWHERE)
     told = [line.split()[2:6] for line in said.splitlines() if "not given to the app" in line]

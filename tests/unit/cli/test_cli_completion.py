@@ -141,6 +141,7 @@ def shell(project: Path) -> Iterator[Shell]:
     shell.close()
 
 
+@pytest.mark.soak
 def test_bash_completes_commands_options_and_apps(shell: Shell) -> None:
     for typed, completed in (
         ("streamfw chec", "streamfw check "),

@@ -78,6 +78,7 @@ def test_each_command_has_its_summary():
     assert set(typer.main.get_command(make_program()).commands) == set(SUMMARIES)
 
 
+@pytest.mark.soak
 def test_drivers_load_late_and_name_their_extra():
     code = """import sys
 from streamfw.cli import commands, main

@@ -53,6 +53,7 @@ def test_a_change_runs_the_new_code(start: Start) -> None:
     assert running.noted("ended") == {*old, new}
 
 
+@pytest.mark.soak
 def test_what_runs_is_finished_before_the_new_code_starts(start: Start) -> None:
     running = start("service:app", "--reload", BODY="until the drain")
     (old,) = running.until_runs(1)
@@ -68,6 +69,7 @@ def test_what_runs_is_finished_before_the_new_code_starts(start: Start) -> None:
     assert running.end() == 0
 
 
+@pytest.mark.soak
 def test_a_drain_is_bounded(start: Start) -> None:
     running = start("service:app", "--reload", BODY="for ever", DRAIN="0.1")
     (old,) = running.until_runs(1)
@@ -140,6 +142,7 @@ def test_a_second_signal_ends_at_once(start: Start) -> None:
     assert not running.noted("ended")
 
 
+@pytest.mark.soak
 def test_a_crashed_worker_comes_back(start: Start) -> None:
     running = start("service:app", "--reload")
     (victim,) = running.until_runs(1)
@@ -159,6 +162,7 @@ def test_a_hangup_is_like_a_change(start: Start) -> None:
     assert running.end() == 0
 
 
+@pytest.mark.soak
 def test_the_end_of_the_parent_drains_the_worker(start: Start) -> None:
     running = start("service:app", "--reload")
     workers = running.until_runs(1)
@@ -179,6 +183,7 @@ def test_many_changes_at_once_are_one(start: Start) -> None:
     assert running.end() == 0
 
 
+@pytest.mark.soak
 def test_the_configuration_file_is_watched_too(start: Start, tmp_path: Path) -> None:
     """Also when it lies elsewhere than the source, and is not there yet."""
     source = tmp_path / "source"
@@ -238,6 +243,7 @@ def test_what_cannot_be_watched_is_said(start: Start, tmp_path: Path) -> None:
     assert running.said == f"error: cannot watch {tmp_path}: [Errno 28] OS file watch limit reached\n"
 
 
+@pytest.mark.soak
 def test_without_watchfiles() -> None:
     code = (
         "import sys; sys.modules['watchfiles'] = None; from streamfw.cli import main; main(['run', 'a:b', '--reload'])"

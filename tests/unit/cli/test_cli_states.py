@@ -35,6 +35,7 @@ app = App(ship, bill, broker="sqlite:///shop.db", lifespan=lifespan, drain_timeo
 """
 
 
+@pytest.mark.soak
 def test_a_held_key_and_busy_workers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "300")
     run, broker = runner(), ("--broker", f"sqlite:///{tmp_path}/shop.db")

@@ -141,6 +141,7 @@ print(events.request("double", 3, int))
 """
 
 
+@pytest.mark.soak_for(threads="gevent")
 @pytest.mark.parametrize("threads", ["plain", "gevent"])
 def test_after_a_fork_it_starts_again_except_on_sqlite(tmp_path: Path, threads: str) -> None:
     child, refusal, parent = run(tmp_path, FORKING, threads)
@@ -187,6 +188,7 @@ print(sqlite3.connect("queue.db").execute("select count(*) from streamfw_message
 """
 
 
+@pytest.mark.soak
 def test_many_greenlets_of_gevent(tmp_path: Path) -> None:
     assert run(tmp_path, GREENLETS) == ["153"]
 

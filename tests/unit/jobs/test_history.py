@@ -33,6 +33,7 @@ def classes(details):
     return [run.error_class for run in details.history]
 
 
+@pytest.mark.soak_for(url="postgres")
 async def test_the_history_has_each_attempt_and_goes_on_after_a_requeue(url):
     seen = []
 
@@ -147,6 +148,7 @@ def test_a_traceback_and_the_column_are_bounded():
         assert (len(runs), runs[-1]) == (kept or len(runs), run)
 
 
+@pytest.mark.soak
 async def test_killed_attempts_count_and_a_requeue_lets_the_job_wait(tmp_path):
     def command(*arguments):
         code, out, error = runner()(*arguments, "--broker", url)

@@ -39,12 +39,12 @@ def built(broker: Broker, source: object, **options: Any) -> bool:
 @pytest.mark.parametrize(
     ("broker", "source"),
     [
-        (RABBIT, RabbitQueue("q")),
+        pytest.param(RABBIT, RabbitQueue("q"), marks=pytest.mark.soak),
         (RABBIT, RabbitQueue("q", exchange=EVENTS, bind="k")),
         (RABBIT, RabbitQueue("q", type="classic")),
-        (RABBIT, Stream("q", store=STORE)),
+        pytest.param(RABBIT, Stream("q", store=STORE), marks=pytest.mark.soak),
         (RABBIT, Stream("q", store=STORE, exchange=EVENTS, bind="k")),
-        (KAFKA, Topic("q")),
+        pytest.param(KAFKA, Topic("q"), marks=pytest.mark.soak),
         (KAFKA, Topic("q", retry_topic=True)),
         (POSTGRES, Queue("q")),
     ],

@@ -102,6 +102,7 @@ app = App(work, broker="memory://", stall_timeout=0.2, lifespan=lifespan)
 """
 
 
+@pytest.mark.soak
 def test_a_stalled_process_is_not_alive(start: Start, tmp_path: Path) -> None:
     (tmp_path / "stalling.py").write_text(STALLING)
     url = port_of(start("stalling:app", "--http", "127.0.0.1:0"))
@@ -110,6 +111,7 @@ def test_a_stalled_process_is_not_alive(start: Start, tmp_path: Path) -> None:
     assert (code, json.loads(body)["processes"][0]["responds"]) == (503, True)
 
 
+@pytest.mark.soak
 def test_an_app_that_waits_for_its_server_is_alive_and_not_ready(start: Start) -> None:
     running = start("service:away", "--http", "127.0.0.1:0")
     running.until_noted("tried")
@@ -118,6 +120,7 @@ def test_an_app_that_waits_for_its_server_is_alive_and_not_ready(start: Start) -
     assert get(f"{url}/health/ready")[0] == 503
 
 
+@pytest.mark.soak
 def test_several_processes_have_one_port(start: Start) -> None:
     running = start("service:app", "--workers", "2", "--http", "127.0.0.1:0")
     workers = running.until_runs(2)
@@ -153,6 +156,7 @@ def paused(url: str) -> list[str]:
     return re.findall(r"^streamfw_subscriber_paused\{.*\} (\d)\.0$", get(f"{url}/metrics")[1], re.MULTILINE)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("options", [[], ["--workers", "2"]])
 def test_a_port_in_use(start: Start, options: list[str]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
