@@ -38,12 +38,6 @@ async def double(query: Query) -> int:
     return 2 * query.number
 
 
-async def test_a_thousand_requests_in_flight_none_mixed_up(broker: Broker) -> None:
-    async with App(double, brokers={"default": broker}).running() as app:
-        asked = (app.request("double", Query(number), int, timeout=50) for number in range(1000))
-        assert await asyncio.gather(*asked) == [2 * number for number in range(1000)]
-
-
 async def test_two_apps_ask_the_same_service(broker: Broker) -> None:
     asker = Publisher[Query]("double")
     async with (

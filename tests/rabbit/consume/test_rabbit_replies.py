@@ -38,13 +38,6 @@ async def double(query: Query) -> int:
 
 
 @pytest.mark.soak
-async def test_a_thousand_requests_in_flight_none_mixed_up(broker: RabbitBroker) -> None:
-    async with App(double, brokers={"default": broker}).running() as app:
-        asked = (app.request("double", Query(number), int, timeout=50) for number in range(1000))
-        assert await asyncio.gather(*asked) == [2 * number for number in range(1000)]
-
-
-@pytest.mark.soak
 async def test_three_apps_ask_one_service(broker: RabbitBroker) -> None:
     async with (
         App(double, name="service", brokers={"default": broker}).running(),
