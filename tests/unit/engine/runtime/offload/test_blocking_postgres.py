@@ -20,7 +20,7 @@ from tests.services.postgres import Postgres
 
 pytestmark = pytest.mark.slow
 
-ROOT = Path(__file__).parents[4]
+ROOT = Path(__file__).parents[5]
 SOON = 30.0
 LEASE = 3.0  # seconds
 

@@ -39,7 +39,7 @@ from streamfw.memory.broker import MemoryBroker
 from tests.helpers import eventually, eventually_blocking, pumps_of
 from tests.unit.rig import FakeSource, prepared, pumping, quick
 
-ROOT = Path(__file__).parents[4]
+ROOT = Path(__file__).parents[5]
 SOON = 20.0  # seconds: the most that a test waits for what happens at once
 
 

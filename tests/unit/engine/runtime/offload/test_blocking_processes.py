@@ -25,7 +25,7 @@ from tests.unit.blocking_handlers import Done, Order
 
 pytestmark = pytest.mark.slow
 
-ROOT = Path(__file__).parents[4]
+ROOT = Path(__file__).parents[5]
 SOON = 30.0  # seconds: an interpreter has to start, on a busy machine
 
 
