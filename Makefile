@@ -47,14 +47,14 @@ NO_SITE := --deselect tests/unit/test_rendered_docs.py::test_the_site_builds_and
 # Where tests use Django. Each has "django" in its id.
 WITH_DJANGO := tests/django tests/transactions tests/own_tables tests/mysql tests/postgres/store tests/newcomer
 
-# The quick tests and those of SQLite and Django, on the newest Django and the newest Python that can be installed, or
+# The quick tests, those of SQLite and all of Django, on the newest Django and the newest Python that can be installed, or
 # on NEWEST_PYTHON. Then a slice of the tests on conda-forge's RabbitMQ and MySQL.
 newest: .venv/.test
 	scripts/other-venv newest
 	.cache/newest/bin/python -m pytest -n 3 $(NO_SITE) --quick tests/unit tests/conformance/test_memory.py $(ARGS)
 	.cache/newest/bin/python -m pytest -n 3 tests/sqlite tests/conformance/test_sqlite.py tests/faults/test_sqlite_faults.py $(ARGS)
 	.cache/newest/bin/python -m pytest -n 3 tests/own_tables -k 'not mysql and not postgres' $(ARGS)
-	.cache/newest/bin/python -m pytest -n 3 -k django $(WITH_DJANGO) $(ARGS)
+	.cache/newest/bin/python -m pytest -n 3 --soak -k django $(WITH_DJANGO) $(ARGS)
 	@echo "passed on $$(.cache/newest/bin/python --version) with Django $$(.cache/newest/bin/python -m django --version)"
 	scripts/newest-servers $(ARGS)
 
