@@ -7,7 +7,7 @@ from typing import Annotated, Any
 import pytest
 
 from streamfw import App, Backoff, Router, UnitConnection, subscriber
-from streamfw.cli.check import _show_guarantees
+from streamfw.cli.check import _show_all_guarantees
 from streamfw.inbox import Inbox
 from streamfw.memory import MemoryBroker
 from streamfw.outbox import Outbox, Tracked
@@ -201,7 +201,7 @@ async def test_memory_has_no_connection_for_a_handler():
 def test_check_shows_the_store_and_the_inbox(capsys):
     router = Router()
     router.subscriber("orders", transactional="db")(nothing)
-    _show_guarantees(App(router, brokers=DB, middleware=[Inbox("db")]).build())
+    _show_all_guarantees(App(router, brokers=DB, middleware=[Inbox("db")]).build())
     shown = " ".join(capsys.readouterr().out.split())
     assert "transactions in 'db'" in shown
     assert "inbox mode transactional, in 'db', kept for 7 days" in shown
