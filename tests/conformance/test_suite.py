@@ -354,6 +354,7 @@ class TestBroken(BrokerConformance):
 """
 
 
+@pytest.mark.soak  # tests/newcomer/test_writing_a_broker.py runs the kit as a stranger too
 @pytest.mark.soak_for(mode="auto")  # another driver or path
 @pytest.mark.parametrize("mode", ["strict", "auto"])
 def test_a_stranger_runs_it(tmp_path: Path, mode: str) -> None:

@@ -60,6 +60,7 @@ def test_a_url_names_servers_login_and_options() -> None:
     )
 
 
+@pytest.mark.soak
 def test_a_url_alone_is_the_defaults() -> None:
     assert parsed("kafka://localhost") == Settings(bootstrap=("localhost:9092",))
     assert parsed("kafka+tls://localhost:1") == Settings(bootstrap=("localhost:1",), tls=True)

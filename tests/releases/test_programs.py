@@ -62,6 +62,7 @@ def test_the_demo(release):
     assert json.loads(release.now("-m", "examples.webhooks", "--rounds", "1", "--json"))["differences"] == []
 
 
+@pytest.mark.soak_for(release="b6f9a05")  # the newest release has the most pages
 @FIRST_AND_LAST
 def test_the_pages(release, tmp_path):
     (tmp_path / "test_pages.py").write_text(f"""

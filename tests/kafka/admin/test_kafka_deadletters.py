@@ -86,6 +86,7 @@ async def dead(kafka: Kafka, partitions: int = 2) -> str:
 # ------------------------------------------------------------------ looking
 
 
+@pytest.mark.soak
 async def test_listing_takes_nothing_away(kafka: Kafka, on: KafkaConnection) -> None:
     name = await dead(kafka, 3)
     for stamp, (partition, body) in enumerate([(2, b"first"), (0, b"second"), (2, b"third"), (1, b"fourth")]):
@@ -163,6 +164,7 @@ async def test_many_letters_in_several_partitions(kafka: Kafka, on: KafkaConnect
     assert len(await read(kafka, f"{name}.dead")) == 650
 
 
+@pytest.mark.soak
 async def test_nothing_is_written_again_behind_what_goes(
     kafka: Kafka, on: KafkaConnection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -248,6 +250,7 @@ async def test_a_compacted_topic_loses_no_records(kafka: Kafka, on: KafkaConnect
     assert await read(kafka, name) == []
 
 
+@pytest.mark.soak
 async def test_letters_with_header_names_that_are_no_utf8_stay_as_they_were(
     kafka: Kafka, on: KafkaConnection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -496,6 +499,7 @@ async def test_withdrawing_a_group_tells_what_waited_for_it(kafka: Kafka, on: Ka
         assert len(await one.take(10)) == 10
 
 
+@pytest.mark.soak
 async def test_a_group_that_reads_is_not_withdrawn(kafka: Kafka, on: KafkaConnection) -> None:
     name, other, group = await filled(kafka, 10), await filled(kafka, 4), new_name("group")
     await on.seek_group(group, other, "latest")

@@ -65,6 +65,7 @@ async def test_the_partitions_of_a_source(kafka: Kafka) -> None:
         assert source.health().detail == "2 partitions, lag 6"
 
 
+@pytest.mark.soak
 async def test_what_is_open_is_told_again_when_it_has_changed(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
     """The offset stands, and others see all the same how much has gathered behind it; an idle group tells nothing."""
     monkeypatch.setattr("streamfw_kafka.consume.commits.TELL", 0.2)

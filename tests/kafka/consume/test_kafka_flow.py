@@ -64,6 +64,7 @@ async def test_unordered_messages_are_handled_at_the_same_time(kafka: Kafka) -> 
     assert sorted(running.done[None]) == list(range(100)) and running.together == 8
 
 
+@pytest.mark.soak
 async def test_messages_of_one_key_one_after_another(kafka: Kafka) -> None:
     """Those without a key are of no lane; an empty key is a key like another."""
     name, running = await topic(kafka, 2), Running()
@@ -83,6 +84,7 @@ async def test_messages_of_one_key_one_after_another(kafka: Kafka) -> None:
     assert running.most[None] > 1 and running.together > 4
 
 
+@pytest.mark.soak
 async def test_messages_of_one_partition_one_after_another(kafka: Kafka) -> None:
     name, running = await filled(kafka, 150, 3), Running()
 
@@ -117,6 +119,7 @@ async def test_a_partition_is_not_read_beyond_its_open_limit(kafka: Kafka) -> No
         assert offsets(await one.take(10)) == [(0, offset) for offset in range(at[0], at[0] + 10)]
 
 
+@pytest.mark.soak
 async def test_nor_too_far_beyond_a_message_that_never_ends(kafka: Kafka) -> None:
     """All but one are settled: the window bounds what a crash would repeat, and the position stays before it."""
     name, group = await filled(kafka, 2000, 1), new_name("group")

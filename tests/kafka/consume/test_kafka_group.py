@@ -84,6 +84,7 @@ async def test_two_subscribers_of_an_app_in_one_group(kafka: Kafka) -> None:
     assert seen == Counter([*(("first", n) for n in range(90)), *(("second", n) for n in range(60))])
 
 
+@pytest.mark.soak
 async def test_what_runs_when_partitions_return_counts(kafka: Kafka) -> None:
     """Longer than the drain: the partition comes back to the same member, and its settlement is taken."""
     name, group = await filled(kafka, 40, 4), new_name("group")
@@ -104,6 +105,7 @@ async def test_what_runs_when_partitions_return_counts(kafka: Kafka) -> None:
 # ------------------------------------------------------------------ leaving
 
 
+@pytest.mark.soak
 async def test_who_leaves_hands_over_at_once(kafka: Kafka) -> None:
     """Not after a session timeout, which is longer than this test may take."""
     name, group, broker = await filled(kafka, 20, 4), new_name("group"), broker_of(kafka, session_timeout=300.0)
@@ -137,6 +139,7 @@ async def test_who_leaves_while_partitions_move_is_not_waited_for(kafka: Kafka) 
             assert len((await asked.cluster.group(group)).members) == 1
 
 
+@pytest.mark.soak
 async def test_stopping_while_partitions_move_blocks_nobody(kafka: Kafka) -> None:
     """What is settled is flushed when the gate opens again, or not at all: the event loop goes on meanwhile."""
     name, group = await filled(kafka, 20, 4), new_name("group")
@@ -193,6 +196,7 @@ async def static(kafka: Kafka, name: str | Topic, group: str, who: str, **option
         yield one
 
 
+@pytest.mark.soak
 async def test_a_static_member_that_restarts_moves_no_partition(kafka: Kafka) -> None:
     name, group = await filled(kafka, 40, 4), new_name("group")
     async with static(kafka, name, group, "one", session_timeout=60.0) as one, AsyncExitStack() as stack:

@@ -176,6 +176,7 @@ async def test_messages_after_a_long_silence_are_no_stall(kafka: Kafka) -> None:
         assert one.reopened == 0
 
 
+@pytest.mark.soak
 async def test_a_process_that_was_stopped_has_not_waited(kafka: Kafka) -> None:
     name = await filled(kafka, 4)
     async with running(kafka, name) as one:
@@ -344,6 +345,7 @@ async def _well() -> bool:
     return True
 
 
+@pytest.mark.soak
 async def test_heartbeats_without_an_answer(kafka: Kafka) -> None:
     name = await filled(kafka, 4)
     async with running(kafka, name) as one:
@@ -408,6 +410,7 @@ async def hang(source: KafkaSource) -> None:
     await eventually(lambda: not waiters)
 
 
+@pytest.mark.soak
 async def test_a_failure_is_heard_by_a_fetch_that_waits_for_a_rebalance(kafka: Kafka, long_polls) -> None:
     name = await filled(kafka, 4)
     async with running(kafka, name) as one:
@@ -529,6 +532,7 @@ async def test_commits_that_are_not_accepted(kafka: Kafka) -> None:
         assert one.reopened == 0
 
 
+@pytest.mark.soak
 async def test_a_question_that_fails(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
     name = await filled(kafka, 4)
     latest = Cluster.latest

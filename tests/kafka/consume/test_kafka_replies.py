@@ -30,6 +30,7 @@ async def test_processes_share_a_reply_topic(kafka, transactional):
         assert one.snapshot().brokers[0].late_replies == 0
 
 
+@pytest.mark.soak
 async def test_a_reply_survives_a_cut(kafka):
     name = await topic(kafka)
 

@@ -70,6 +70,7 @@ async def headers_of(kafka: Kafka, name: str) -> list[dict[str, bytes | None]]:
 # ------------------------------------------------------------------ in place
 
 
+@pytest.mark.soak
 async def test_a_short_pause_is_in_place_and_counted(kafka: Kafka) -> None:
     name, seen = await topic(kafka, 1), Seen()
 
@@ -107,6 +108,7 @@ async def test_what_waits_in_place_is_not_committed_past(kafka: Kafka) -> None:
 # ------------------------------------------------------------------ by the retry topic
 
 
+@pytest.mark.soak
 async def test_a_long_pause_goes_by_the_retry_topic(kafka: Kafka) -> None:
     """The original is settled at once; the message comes back not before its time, as it was, counted."""
     name, seen = await topic(kafka, 2), Seen()
@@ -239,6 +241,7 @@ async def test_a_retried_message_keeps_its_key_apart_though_others_may_pass(kafk
     assert len(order) == 104 and "first 2" in order
 
 
+@pytest.mark.soak
 async def test_elements_of_a_batch_go_there_singly(kafka: Kafka) -> None:
     name = await topic(kafka, 1)
     seen: list[tuple[bytes, int]] = []
@@ -302,6 +305,7 @@ async def test_one_long_pause_holds_up_no_short_ones_and_a_restart_repeats_none(
     assert 3000 < waits < 3600 and records[0][ATTEMPT] == b"2"
 
 
+@pytest.mark.soak
 async def test_more_long_pauses_than_there_is_room_for_hold_up_no_short_one(kafka: Kafka) -> None:
     name, again = await topic(kafka, 1), list[int]()
 

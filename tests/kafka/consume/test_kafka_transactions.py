@@ -289,6 +289,7 @@ async def test_an_owner_of_before_whose_id_had_dashes_is_fenced(kafka: Kafka) ->
     await former.stop()
 
 
+@pytest.mark.soak
 async def test_who_publishes_after_the_end_is_refused(kafka: Kafka) -> None:
     orders, receipts = new_name("orders"), new_name("receipts")
     await kafka.create_topic(orders, partitions=2)
@@ -472,6 +473,7 @@ async def test_no_commit_beside_a_transaction_undoes_it(kafka: Kafka, monkeypatc
     assert await seen(kafka, receipts) == [0, 1]
 
 
+@pytest.mark.soak
 async def test_a_live_test_sees_what_a_transaction_published(kafka: Kafka) -> None:
     orders, receipts, audit = names = [new_name(what) for what in ("orders", "receipts", "audit")]
     for name in (*names, f"{orders}.dead"):
@@ -495,6 +497,7 @@ async def test_a_live_test_sees_what_a_transaction_published(kafka: Kafka) -> No
         assert [one.value for one in tb.published(audit, Order)] == [Order(1)]  # what was rolled back nobody saw
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("rule", [DeadLetter, Retry(after=0.01)], ids=["at once", "retried"])
 async def test_a_batch_commits_behind_a_message_that_cannot_be_decoded(kafka, rule):
     orders, handled = new_name("orders"), []

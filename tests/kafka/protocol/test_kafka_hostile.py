@@ -141,6 +141,7 @@ async def test_a_codec_that_is_not_installed_is_told_as_that(
         await eventually(lambda: handled)
 
 
+@pytest.mark.soak
 async def test_a_damaged_record_stops_its_partition_alone_and_a_seek_steps_over_it(
     own_kafka: OwnKafka, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -175,6 +176,7 @@ async def test_a_damaged_record_stops_its_partition_alone_and_a_seek_steps_over_
     assert sorted(handled) == [*range(20), *range(21, 30), *range(100, 2000)]
 
 
+@pytest.mark.soak
 async def test_damage_that_was_on_the_way_is_read_again(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
     name = await filled(kafka, 3000)
     batches = buffers._batches

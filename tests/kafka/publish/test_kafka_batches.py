@@ -16,6 +16,8 @@ from tests.kafka.kafka_apps import all_committed, app_of, fill, filled, numbers,
 from tests.kafka.kafka_kit import read
 from tests.services.kafka import Kafka
 
+pytestmark = pytest.mark.soak
+
 
 def partitions_of(batch: list[Message]) -> set[int]:
     return {message.partition for message in batch}  # type: ignore[attr-defined]

@@ -146,6 +146,7 @@ async def test_an_idle_connection_is_closed_and_replaced(kafka):
         assert await it.publish(name, b"2") == ()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("transactional", [False, True])
 @pytest.mark.parametrize(("ours", "theirs"), [("crc32", {}), ("murmur2", {"partitioner": "murmur2"})])
 async def test_keys_have_the_partitions_of_librdkafka(kafka, ours, theirs, transactional):

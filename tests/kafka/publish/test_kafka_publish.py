@@ -383,6 +383,7 @@ async def test_a_name_that_no_topic_can_have_is_rejected(it: Desk, topic: str, n
     assert "a name is 1 to 249 letters, digits, '.', '_' and '-'" in str(answers[0])
 
 
+@pytest.mark.soak
 async def test_a_topic_that_does_not_exist_is_unroutable_with_those_near(kafka: Kafka, it: Desk) -> None:
     topic = await kafka.create_topic(new_name("orders"))
     wrong = topic.replace("orders", "ordrs")
@@ -451,6 +452,7 @@ async def test_what_the_server_finds_too_large_is_so_alone(kafka: Kafka, it: Des
     assert await it.publish(topic, b"goes on", key="k") == ()
 
 
+@pytest.mark.soak
 async def test_a_batch_beyond_the_topics_limit_is_stored_in_smaller_ones(
     kafka: Kafka, it: Desk, requests: list[str]
 ) -> None:
@@ -600,6 +602,7 @@ async def test_what_is_sent_again_is_stored_once(
     assert bodies(await read(kafka, topic)) == texts
 
 
+@pytest.mark.soak
 async def test_a_connection_that_is_cut_is_made_again(
     kafka: Kafka, it: Desk, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

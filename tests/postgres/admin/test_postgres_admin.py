@@ -46,6 +46,7 @@ async def test_listing_takes_nothing_away(on: Kit) -> None:
     assert [(m.body, m.key, m.headers[ERROR]) for m in listed] == [(b, "k", "no") for b in (b"1", b"2", b"3")]
 
 
+@pytest.mark.soak
 async def test_requeue_restores_the_message_for_the_group_that_failed(on: Kit) -> None:
     await on.open("q", "other")
     sent = Headers([("z", "1"), ("a", b"\xff"), ("a", "2")])
@@ -154,6 +155,7 @@ async def test_purge_some_and_all(on: Kit) -> None:
     assert await letters.purge() == 0
 
 
+@pytest.mark.soak
 async def test_status(on: Kit) -> None:
     await _dead(on, b"dead")
     source = await on.open("q", "g")
@@ -201,6 +203,7 @@ async def test_what_fails_again_while_it_is_put_back_is_not_put_back_twice(
     assert {m.headers[ERROR] for m in await letters.list()} == {"again"}
 
 
+@pytest.mark.soak
 async def test_the_metrics_have_the_depth_of_a_queue(database: Postgres, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(depth, "_EVERY", 0.05)
     go = asyncio.Event()

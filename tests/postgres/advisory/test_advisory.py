@@ -109,6 +109,7 @@ async def test_a_pooler_of_transactions_is_refused(database):
                 await on.open("q")
 
 
+@pytest.mark.soak
 async def test_a_hold_that_is_over_leaves_no_row(database):
     seen = []
 

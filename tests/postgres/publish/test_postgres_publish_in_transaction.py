@@ -117,6 +117,7 @@ async def test_a_delay_begins_when_it_is_published_and_a_request_is_answered(bro
     assert times["handled"] - times["published"] >= 0.5
 
 
+@pytest.mark.soak
 async def test_another_broker_gets_it_at_once(broker: PostgresBroker) -> None:
     received: list[Any] = []
 

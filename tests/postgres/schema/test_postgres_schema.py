@@ -59,6 +59,7 @@ async def test_many_at_once_apply_each_step_once(database: Postgres) -> None:
     assert sorted(steps) == sorted(f"{part.name} {m.version}: {m.title}" for part in PARTS for m in part.migrations)
 
 
+@pytest.mark.soak
 async def test_two_releases_during_a_migration(database: Postgres) -> None:
     """The old release runs before, during and after an expanding step; a contracting one sends it away."""
     async with kit(database, poll=0.1) as on:

@@ -100,6 +100,7 @@ async def test_a_wrong_file_is_no_outage(role, tmp_path, option):
         await encrypted(url)
 
 
+@pytest.mark.soak
 async def test_files_are_read_for_each_connection(role, other, tmp_path):
     ca, password = tmp_path / "ca", tmp_path / "password"
     shutil.copy(other / "ca.crt", ca)
@@ -141,6 +142,7 @@ async def tls_endpoint(certificates, serve):
             yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
 
 
+@pytest.mark.soak
 async def test_the_server_notices_a_proxy_that_ends_tls(role, other, monkeypatch):
     async def copy(reader, writer):
         try:

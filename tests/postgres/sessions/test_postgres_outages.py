@@ -136,6 +136,7 @@ async def test_a_session_that_the_server_may_have_ended_begins_nothing(database:
         await ack(source, again)
 
 
+@pytest.mark.soak
 @forms
 async def test_a_handler_that_blocks_the_loop_for_longer_than_its_lease_is_done_once(
     database: Postgres, form: Form, monkeypatch: pytest.MonkeyPatch

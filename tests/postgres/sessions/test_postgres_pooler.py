@@ -137,6 +137,7 @@ async def test_a_statement_has_our_settings_in_one_round_trip(database):
             assert not role._connection.is_in_transaction()
 
 
+@pytest.mark.soak
 async def test_the_direct_url_brings_notifications(database):
     with pgbouncer(database, "transaction") as pooled:
         async with kit(database, url=pooled.dsn, direct_url=database.dsn, poll=60) as on:
@@ -167,6 +168,7 @@ async def test_a_missing_or_wrong_direct_url_is_named(database):
                     pass
 
 
+@pytest.mark.soak
 async def test_a_pool_of_sessions_works(database: Postgres) -> None:
     handled: list[int] = []
 

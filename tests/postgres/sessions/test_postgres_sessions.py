@@ -121,6 +121,7 @@ async def test_functions_of_a_hostile_schema_are_never_called(database: Postgres
         await look.close()
 
 
+@pytest.mark.soak
 @forms
 async def test_handlers_run_with_the_settings_of_their_role(database: Postgres, form: Form) -> None:
     settings = {
@@ -196,6 +197,7 @@ async def _dead(database: Postgres) -> bool:
         return len(await (await connection.dead_letters("orders.dead")).list()) == 1
 
 
+@pytest.mark.soak
 async def test_too_few_connections_are_told_once_at_the_start(
     database: Postgres, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -215,6 +217,7 @@ async def test_too_few_connections_are_told_once_at_the_start(
     assert "may open 408 connections" in told[0]
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("kind", ["role", "database"])
 async def test_the_connection_limit_of_a_role_or_database_is_told(database: Postgres, kind: str) -> None:
     role, many = f"few_{database.database}", [Subscription("q", workers=20, transactional=True)]

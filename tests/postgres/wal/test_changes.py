@@ -126,6 +126,7 @@ insert into shop.everything values (1, null, 1.5000000001, 0.1, true, 'old', '01
     )
 
 
+@pytest.mark.soak
 async def test_another_process_takes_over(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     seen: list[tuple[str, int]] = []
 
@@ -190,6 +191,7 @@ async def test_a_lost_connection_repeats_nothing(server: Postgres, sql: asyncpg.
     assert set(seen.values()) == {1}
 
 
+@pytest.mark.soak
 async def test_what_is_not_settled_comes_again(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     """A whole transaction, because its end confirms it."""
     seen: list[int] = []
@@ -233,6 +235,7 @@ async def test_effects_in_the_same_database_happen_once(server: Postgres, sql: a
         await eventually(shipped)
 
 
+@pytest.mark.soak
 async def test_nothing_is_confirmed_before_it_was_handled(
     server: Postgres, sql: asyncpg.Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -345,6 +348,7 @@ async def test_a_large_transaction_waits_outside(server: Postgres, sql: asyncpg.
         await eventually(lambda: seen == 60_000, 60)
 
 
+@pytest.mark.soak
 async def test_two_tables_of_one_slot(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     seen: list[tuple[str, int]] = []
     slot = f"{server.database}_both"
@@ -479,6 +483,7 @@ async def test_a_table_that_was_created_again_stops_the_app(
         await run()
 
 
+@pytest.mark.soak
 async def test_nobody_reads_on_while_a_handler_of_a_living_process_runs(
     server: Postgres, sql: asyncpg.Connection[Any]
 ) -> None:
@@ -511,6 +516,7 @@ async def test_nobody_reads_on_while_a_handler_of_a_living_process_runs(
     assert seen == [("first", order) for order in range(1, 7)]
 
 
+@pytest.mark.soak
 async def test_a_handler_of_a_lost_change_settles_no_other_one(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     """Changes come again when another subscriber of the slot was paused, while the first handler still runs."""
     seen: list[int] = []
@@ -574,6 +580,7 @@ async def test_a_slot_that_was_dropped_is_no_secret(
         assert "was created again: its subscribers have missed all changes" in caplog.text
 
 
+@pytest.mark.soak
 async def test_an_idle_slot_does_not_hold_back_the_log(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     @subscriber(Wal("orders"))
     async def handle(order: Order) -> None: ...
@@ -692,6 +699,7 @@ async def test_a_process_that_was_suspended_begins_nothing_old(
     assert max(seen.values()) <= 2
 
 
+@pytest.mark.soak
 async def test_no_limited_handler_begins_while_another_process_may_have_the_slot(server, sql):
     begun = []
     may_end = asyncio.Event()

@@ -425,6 +425,7 @@ async def test_a_restart_after_a_recovery_keeps_the_slot(event):
         assert (await servers.primary.fetchval(copy) != started) == is_new
 
 
+@pytest.mark.soak
 @newest
 async def test_another_owner_of_the_publication_is_no_gap(server, sql):
     follower, shop = Follower(server), Shop(server.dsn, server.database)

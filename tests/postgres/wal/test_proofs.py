@@ -133,6 +133,7 @@ async def test_an_inbox_tells_changes_at_one_position_apart(store, database, tmp
     assert new == [True, False, True, False, True, False]
 
 
+@pytest.mark.soak
 @pytest.mark.soak_for(server="database15")
 @pytest.mark.parametrize("by_schema", [False, True])
 async def test_a_table_that_left_its_publication_is_reported_once(server, sql, caplog, by_schema):
@@ -151,6 +152,7 @@ async def test_a_table_that_left_its_publication_is_reported_once(server, sql, c
     assert "table shop.orders was out of it" in text
 
 
+@pytest.mark.soak
 @newest
 async def test_a_new_slot_for_a_publication_of_the_user_is_reported(server, sql, caplog):
     await sql.execute("create publication p for table orders")
@@ -162,6 +164,7 @@ async def test_a_new_slot_for_a_publication_of_the_user_is_reported(server, sql,
     assert ["seems to be new" in text for text in warned(caplog)] == [True]
 
 
+@pytest.mark.soak
 @newest
 async def test_the_tables_of_an_earlier_release_need_no_migration(server, sql, caplog, monkeypatch):
     monkeypatch.setattr(reader, "_STATUS", 0.05)
@@ -232,6 +235,7 @@ async def test_a_fan_out_does_not_try_a_dead_letter_again(server, sql, mode):
     assert tried in (["dead", "good"], ["dead", "dead", "good"])
 
 
+@pytest.mark.soak
 @newest
 @pytest.mark.parametrize("state", ["42501", "53100"])
 async def test_a_record_that_cannot_be_written_does_not_stop_the_reader(server, sql, caplog, state):

@@ -186,6 +186,7 @@ async def test_a_key_that_cannot_be_divided(server: Postgres, sql: asyncpg.Conne
             pass
 
 
+@pytest.mark.soak
 async def test_existing_rows_of_all_shards(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     copy: dict[int, str] = {}
     operations: list[str] = []

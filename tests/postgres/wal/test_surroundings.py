@@ -28,6 +28,7 @@ def counted(monkeypatch, owner, name):
     return calls
 
 
+@pytest.mark.soak
 @newest
 async def test_a_chunk_of_large_rows_is_bounded(server, sql, monkeypatch):
     monkeypatch.setattr(copying, "_BYTES", 100_000)

@@ -43,6 +43,7 @@ async def test_a_stream_has_no_dead_letters_to_take(connection: RabbitConnection
     assert (connection.consuming.connects, connection.publishing.connects) == (1, 1)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("part", ["message properties", "header table"])
 async def test_a_letter_that_cannot_be_read_stops_nobody(
     connection: RabbitConnection, rabbit: Rabbit, other: Raw, part: str
@@ -193,6 +194,7 @@ async def test_taking_over_is_tried_again(connection: RabbitConnection, rabbit: 
         await other.left(f"{name}.dead", 0)
 
 
+@pytest.mark.soak
 async def test_somebody_elses_exchange_keeps_no_dead_letters(connection: RabbitConnection, other: Raw) -> None:
     """As a name it will do; as a dead letter it is refused, because it would lose what no group takes."""
     name = new_name()

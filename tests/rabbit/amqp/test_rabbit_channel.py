@@ -528,6 +528,7 @@ async def test_numbers_of_channels_are_used_again(
         assert (r.ends, len(r.ups)) == ([], 1)
 
 
+@pytest.mark.soak
 async def test_closing_at_once_loses_no_ack(rabbit: Rabbit, transport: TransportName) -> None:
     async with rig(rabbit, transport) as r:
         await r.queue()

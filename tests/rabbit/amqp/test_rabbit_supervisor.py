@@ -93,6 +93,7 @@ async def test_a_socket_that_is_cut(rabbit: Rabbit, transport: TransportName) ->
         assert await publish(await r.channel(confirms=True), "q", b"x") == [None]
 
 
+@pytest.mark.soak
 async def test_an_end_is_told_once_and_an_outage_ever_more_rarely(
     rabbit: Rabbit, transport: TransportName, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -132,6 +133,7 @@ async def test_an_end_is_told_once_and_an_outage_ever_more_rarely(
     assert sum(record.exc_info is not None for record in theirs) == 1
 
 
+@pytest.mark.soak
 async def test_a_peer_that_fell_silent(rabbit: Rabbit) -> None:
     """Its heartbeats do not come: an end after twice the time agreed on, and none before."""
     loop = asyncio.get_running_loop()
@@ -494,6 +496,7 @@ async def test_what_may_close_a_connection_is_asked_on_one_of_its_own(
             assert (await channel.queue_declare("q", passive=True)).queue == "q"
 
 
+@pytest.mark.soak
 async def test_declarations_that_are_cancelled_break_off_no_call(
     rabbit: Rabbit, transport: TransportName, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -85,6 +85,7 @@ async def test_orderly_stops_use_no_attempt_and_leave_no_note(connection: Rabbit
     await book.close()
 
 
+@pytest.mark.soak
 async def test_returned_messages_need_few_writes_even_if_fetched_one_by_one(
     connection: RabbitConnection, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -49,6 +49,7 @@ async def test_three_apps_ask_one_service(broker: RabbitBroker) -> None:
     assert answers == [2 * n for _, n in calls]
 
 
+@pytest.mark.soak
 async def test_a_late_answer_is_counted_and_goes_to_nobody(broker: RabbitBroker) -> None:
     go = asyncio.Event()
 
@@ -66,6 +67,7 @@ async def test_a_late_answer_is_counted_and_goes_to_nobody(broker: RabbitBroker)
         assert await app.request("slow", Query(2), int, timeout=20) == 1
 
 
+@pytest.mark.soak
 async def test_nothing_is_a_reply_too_and_an_outcome_is_none(broker: RabbitBroker) -> None:
     attempts: list[int] = []
 
@@ -80,6 +82,7 @@ async def test_nothing_is_a_reply_too_and_an_outcome_is_none(broker: RabbitBroke
     assert attempts == [1, 2, 2]
 
 
+@pytest.mark.soak
 async def test_a_request_that_waited_on_the_server_is_answered(broker: RabbitBroker) -> None:
     """A pause takes it through the retry queues; its reply address is good all the same."""
     attempts: list[int] = []
@@ -94,6 +97,7 @@ async def test_a_request_that_waited_on_the_server_is_answered(broker: RabbitBro
     assert attempts == [1, 1]
 
 
+@pytest.mark.soak
 async def test_a_request_that_nobody_takes(broker: RabbitBroker) -> None:
     async with App(double, brokers={"default": broker}).running() as app:
         with pytest.raises(Unroutable):
@@ -155,6 +159,7 @@ async def test_the_app_ends_while_a_request_waits(broker: RabbitBroker) -> None:
         await asked
 
 
+@pytest.mark.soak
 async def test_other_programs_ask_and_answer(broker: RabbitBroker, rabbit: Rabbit) -> None:
     """As any client of RabbitMQ does: with the pseudo-queue, and with correlation ids."""
     async with App(double, brokers={"default": broker}).running() as app, raw(rabbit) as other:
@@ -181,6 +186,7 @@ async def test_other_programs_ask_and_answer(broker: RabbitBroker, rabbit: Rabbi
         assert await asked == 10
 
 
+@pytest.mark.soak
 async def test_a_reply_to_somebody_who_is_gone_is_dropped(broker: RabbitBroker, rabbit: Rabbit) -> None:
     addresses: list[str] = []
 

@@ -141,6 +141,7 @@ async def test_a_part_of_the_ladder_that_is_deleted_is_made_again_before_it_is_u
     await tried_twice(connection, name, 3.0, between=delete)
 
 
+@pytest.mark.soak
 async def test_what_waits_comes_to_a_queue_that_was_deleted_and_made_again(
     connection: RabbitConnection, other: Raw
 ) -> None:
@@ -160,6 +161,7 @@ async def test_what_waits_comes_to_a_queue_that_was_deleted_and_made_again(
         await taker.acknowledge([last])
 
 
+@pytest.mark.soak
 async def test_retries_work_when_all_of_it_was_deleted(connection: RabbitConnection) -> None:
     name = new_name()
     async with member(connection, name) as taker:
@@ -179,6 +181,7 @@ async def test_retries_work_when_all_of_it_was_deleted(connection: RabbitConnect
         await taker.acknowledge([again])
 
 
+@pytest.mark.soak
 async def test_what_is_delayed_comes_to_a_queue_that_was_deleted_and_made_again(
     connection: RabbitConnection, other: Raw
 ) -> None:
@@ -286,6 +289,7 @@ async def test_a_delayed_publish_reaches_every_group(connection: RabbitConnectio
             await taker.acknowledge([now, later])
 
 
+@pytest.mark.soak
 async def test_a_delayed_publish_to_a_queue(connection: RabbitConnection, other: Raw) -> None:
     queue = await other.declare(new_name("queue"))
     assert await send(connection, outgoing(queue, b"later", delay=0.5)) == [None]
@@ -311,6 +315,7 @@ async def test_what_cannot_be_delayed_is_rejected(connection: RabbitConnection, 
             assert await send(careful, outgoing(name, delay=1.0)) == [Rejected]
 
 
+@pytest.mark.soak
 async def test_a_group_that_is_withdrawn_leaves_no_retry_queues(connection: RabbitConnection, other: Raw) -> None:
     name = new_name()
     taker = Member(connection, await connection.open(Subscription(name, "shop", workers=2)), 20.0)

@@ -109,6 +109,7 @@ async def test_what_is_settled_twice_ends_no_channel(connection: RabbitConnectio
         assert channel_of(taker).closed is None
 
 
+@pytest.mark.soak
 async def test_a_stale_settlement_settles_no_other_message(rabbit: Rabbit, connection: RabbitConnection) -> None:
     """Tags begin again at 1: those of a lost channel would name other messages of the next one."""
     name = new_name()
@@ -183,6 +184,7 @@ async def test_a_handler_takes_the_routing_key_and_the_properties(rabbit: Rabbit
 # ---------------------------------------------------------------------- ends
 
 
+@pytest.mark.soak
 async def test_the_pump_drops_what_was_lost_at_once(rabbit: Rabbit, transport: TransportName) -> None:
     """Nothing of a lost channel is begun any more; what runs is marked, and its settlement is counted."""
     name = new_name()
@@ -388,6 +390,7 @@ async def test_who_stops_gives_back_at_once_what_nobody_has_fetched(connection: 
     await other.left(source.name, 40)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("in_order", [True, False], ids=["multiples", "singles"])
 async def test_a_shutdown_loses_no_acknowledgement(
     rabbit: Rabbit, transport: TransportName, other: Raw, in_order: bool
@@ -440,6 +443,7 @@ async def test_who_takes_too_long_is_told_at_half_the_time(
             assert "consumer_timeout, 1 s" in warnings()[0]
 
 
+@pytest.mark.soak
 async def test_what_takes_longer_than_the_server_allows_comes_again(
     own_rabbit: OwnRabbit, transport: TransportName
 ) -> None:
@@ -463,6 +467,7 @@ async def test_what_takes_longer_than_the_server_allows_comes_again(
             await other.left(f"{name}.shop", 0)
 
 
+@pytest.mark.soak
 async def test_what_counts_for_the_delivery_limit(connection: RabbitConnection, rabbit: Rabbit, other: Raw) -> None:
     """What was at hand when a channel or a connection ends; what is given back by who stops only before 4.3."""
     source = RabbitQueue(new_name("counted"))

@@ -61,6 +61,7 @@ async def serving(
         await eventually(lambda: app.health().ok)
 
 
+@pytest.mark.soak
 async def test_a_dead_letter_leaves_out_what_does_not_fit(
     rabbit: Rabbit, transport: TransportName, other: Raw, stranger: Rig
 ) -> None:
@@ -81,6 +82,7 @@ async def test_a_dead_letter_leaves_out_what_does_not_fit(
     assert "big" not in headers
 
 
+@pytest.mark.soak
 async def test_what_does_not_fit_into_a_retry_queue_waits_in_the_process(
     rabbit: Rabbit, transport: TransportName, other: Raw, stranger: Rig
 ) -> None:

@@ -209,6 +209,7 @@ async def test_a_quick_handler_soon_has_all_it_may(rabbit: Rabbit, transport: Tr
     assert len(prefetches) <= 6, "in few steps"
 
 
+@pytest.mark.soak
 async def test_a_slow_handler_does_not_hoard(rabbit: Rabbit, transport: TransportName, other: Raw) -> None:
     name = new_name()
     handled: list[int] = []
@@ -230,6 +231,7 @@ async def test_a_slow_handler_does_not_hoard(rabbit: Rabbit, transport: Transpor
     await other.left(f"{name}.shop", 500)
 
 
+@pytest.mark.soak
 async def test_a_batch_gets_what_it_asks_for(rabbit: Rabbit, transport: TransportName) -> None:
     name = new_name()
     sizes: list[int] = []

@@ -32,6 +32,7 @@ from tests.services.rabbit import OwnRabbit, Rabbit
 # ---------------------------------------------------------------------- each its own answer
 
 
+@pytest.mark.soak
 async def test_of_two_with_one_id_the_one_that_nobody_takes_fails(connection: RabbitConnection) -> None:
     """The client library matches returns by ``message_id``, and tells the wrong one."""
     name = new_name()
@@ -158,6 +159,7 @@ async def test_a_publish_that_is_forbidden_is_rejected(rabbit: Rabbit, transport
 # ---------------------------------------------------------------------- order, window, priorities
 
 
+@pytest.mark.soak
 async def test_order_holds_over_the_window(rabbit: Rabbit, transport: TransportName) -> None:
     name = new_name()
     async with (
@@ -377,6 +379,7 @@ async def test_what_waits_to_be_sent_is_answered_when_the_connection_closes(rabb
         assert await waiting == [Unavailable, Unavailable]
 
 
+@pytest.mark.soak
 @pytest.mark.soak_for(transport="aiormq")  # the fallback transport
 async def test_an_alarm_is_seen_bounded_and_survived(own_rabbit: OwnRabbit, transport: TransportName) -> None:
     options = {"transport": transport, "blocked_timeout": 0.5, "publish_timeout": 600.0}

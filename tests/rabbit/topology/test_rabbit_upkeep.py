@@ -74,6 +74,7 @@ async def test_health_names_an_exchange_that_may_not_be_declared(rabbit: Rabbit,
         await eventually(lambda: one.source.health().ok)
 
 
+@pytest.mark.soak
 async def test_only_an_idle_queue_is_bound_again_and_on_another_connection(
     rabbit: Rabbit, other: Raw, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -249,6 +249,7 @@ async def test_a_batch_waits_for_more_while_time_passes() -> None:
         assert batches[3:] == [[6]]
 
 
+@pytest.mark.soak
 @on_asyncio
 async def test_the_first_error_ends_an_advance() -> None:
     @subscriber("orders", backoff=Backoff(first=1, factor=1, jitter=False))

@@ -482,6 +482,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.soak
 def test_run_ends_the_process_with_what_runs_in_threads(tmp_path: Path) -> None:
     """One deadline and its grace, then the process ends: nothing is closed under a handler that lives."""
     (tmp_path / "shop.py").write_text(SHOP)
