@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections.abc import Callable, Sequence
 
-from streamfw.broker import Delivery
+from streamfw.broker import Delivery, Source
 from streamfw.contracts.slot import SLOT
 from streamfw.contracts.solo import Solo
 from streamfw.deprecated.members import renamed_method
@@ -77,6 +77,11 @@ class Control:
         self._flow.on_idle = callback
 
     # -- questions
+
+    @property
+    def source(self) -> Source:
+        """The pump's source, which exists after the pump has opened it. An inbox asks whether it is `Followable`."""
+        return self._life.source
 
     @property
     def results(self) -> tuple[int, int]:
