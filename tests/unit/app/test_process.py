@@ -189,7 +189,7 @@ async def test_a_signal_while_it_waits_for_a_server(tmp_path: Path) -> None:
 
 
 FAILURES = {
-    "a mistake": ('App("orders").run()', "  1. 'orders': is not marked with @subscriber"),
+    "a mistake": ('App("orders").run()', "  1. subscribers: 'orders' is text"),
     "a wrong setting": ('import os; os.environ["STREAMFW_WIAT"] = "1"; App().run()', "wiat: unknown option"),
     "away for too long": ('App(brokers={"default": Away("away://")}).run(wait=0.2)', "nobody listens"),
     "refused": ('App(brokers={"default": Refusing("away://")}).run()', "wrong password"),
