@@ -92,8 +92,14 @@ async def test_the_message_that_holds_a_key_becomes_a_dead_letter(cell, operator
             await discard(connection, operator.main, id, **options)
         await cell.stop(member)
 
-    removed = await discard(connection, operator.main, id, force="no_due" in cell.name, **options)
+    answers = []
 
+    async def is_discarded():  # until the retry is stored, its process still has the message
+        answers.append(await discard(connection, operator.main, id, force="no_due" in cell.name, **options))
+        return not answers[-1].claimed
+
+    await cell.until("the process has given the retry back", is_discarded)
+    removed = answers[-1]
     assert (removed.count, removed.claimed, await states(operator, [id])) == (1, 0, ["dead"])
     if re.fullmatch(ONLY_STOPPED, cell.name):
         await cell.start(jobs=True)

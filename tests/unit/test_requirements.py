@@ -23,6 +23,8 @@ THE_USERS_OWN = {
     *("asgiref", "django", "fastapi", "psycopg", "pydantic", "pydantic_core", "pymysql", "sqlalchemy", "uvloop"),
     *("pytest", "pytest_asyncio"),
 }
+# Imported only under TYPE_CHECKING. Type checkers bring their own copy.
+FOR_TYPES = {"typing_extensions"}
 MODULES = {"pyyaml": "yaml", "opentelemetry-api": "opentelemetry"}
 
 
@@ -47,7 +49,7 @@ def test_each_import_is_declared_or_the_users_own() -> None:
                 imported.add(node.module.partition(".")[0])
     foreign = {name for name in imported - sys.stdlib_module_names if not name.startswith("streamfw")}
     assert "msgspec" in foreign
-    assert foreign - modules_of(PROJECT["dependencies"] + EXTRAS["all"]) - THE_USERS_OWN == set()
+    assert foreign - modules_of(PROJECT["dependencies"] + EXTRAS["all"]) - THE_USERS_OWN - FOR_TYPES == set()
 
 
 @pytest.mark.parametrize("extra", sorted(EXTRAS.keys() - {"all"}))

@@ -39,7 +39,7 @@ async def test_the_name_of_a_queue_leads_to_its_dead_letters(url, run, command):
     assert f"streamfw dlq {corrected} --broker {url}" in answer.stderr
     assert "orders.dead" not in answer.stdout
     assert "is empty" not in answer.stdout
-    assert "no tea" in (await run("dlq", "list", "orders.dead")).stdout
+    assert "no tea" in (await run("dlq", "list", "orders.dead", "--json")).stdout
 
 
 @pytest.mark.parametrize(
