@@ -7,6 +7,7 @@ from tests.services.postgres_pair import BEFORE_UPGRADE, UpgradeRefused, pair
 ROWS = "select array_agg(id order by id) from t"
 
 
+@pytest.mark.soak  # a test of the test servers, which the tests of failovers and upgrades use anyway
 @pytest.mark.timeout(180)
 async def test_each_step():
     async with pair(BEFORE_UPGRADE) as servers:
