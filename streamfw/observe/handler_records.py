@@ -45,7 +45,7 @@ def label_records() -> None:
             _label(record, subscriber, message_ids[:_MOST_IDS], len(message_ids))
         return record
 
-    logging.Logger.makeRecord = make_labelled_record  # type: ignore[method-assign]
+    logging.Logger.makeRecord = make_labelled_record  # type: ignore[method-assign]  # no hook runs later
 
 
 def _label(record: logging.LogRecord, subscriber: str, first_ids: Sequence[str], count: int) -> None:
