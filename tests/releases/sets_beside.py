@@ -4,9 +4,10 @@ import asyncio
 import sys
 from datetime import timedelta
 
+from streamfw.store.jobs import Record
+
 from streamfw import App, subscriber
 from streamfw.jobs import Finished, Jobs, JobStore
-from streamfw.store.jobs import Record
 
 
 async def main(url, id):
