@@ -55,11 +55,8 @@ class CallerTransaction(SqlCallerUnit):
         super().__init__(connection, DRIVERS)
         self._settings, self._inserts, self._accepted = settings, inserts, accepted
 
-    def _wrong_database(self) -> Exception:
-        return ValueError(
-            f"using=: this transaction is in another database than {self._settings.address}: name the transaction's "
-            "broker with broker=, or send the message on from there with App(outbox=)"
-        )
+    def _address(self) -> str:
+        return self._settings.address
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `UnitOfWork.publish`."""

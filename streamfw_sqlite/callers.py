@@ -18,7 +18,7 @@ from streamfw.brokerkit.sql.jobs import SqlRecords
 from streamfw.brokerkit.sql.queues import Queues
 from streamfw.brokerkit.store.callers import Drivers, no_transaction
 from streamfw.contracts.store.jobs import Records
-from streamfw.errors import BrokerRefused, PublishError
+from streamfw.errors import PublishError
 from streamfw.message import Outgoing
 
 from .connection import migrate
@@ -66,8 +66,8 @@ class CallerTransaction(SqlCallerUnit):
         super().__init__(using, _DRIVERS)
         self._path, self._queues = path, queues
 
-    def _wrong_database(self) -> Exception:
-        return BrokerRefused(f"using=: this connection leads to another database than SQLite {self._path}")
+    def _address(self) -> str:
+        return f"SQLite {self._path}"
 
     async def _run_on(self, work: Work[T], writes: bool, driver: object) -> T | Elsewhere:
         """Run `work` in the thread that `driver` belongs to."""

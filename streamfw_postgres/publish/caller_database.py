@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
-from streamfw.brokerkit.store.callers import may_trust
+from streamfw.brokerkit.store.callers import may_trust, wrong_database
 from streamfw.errors import BrokerError
 from streamfw.util.addresses import same_broker
 from streamfw.util.cancellation import to_its_end
@@ -48,10 +48,7 @@ async def in_database(candidates: Sequence[Candidate], settings: Settings, stric
             _accepted.add(key)
             return candidate
         names.append(repr(identity.rpartition(" ")[0]) if place is None else database_address([place[:2]], place[2]))
-    raise ValueError(
-        f"using=: this transaction is in the database {', '.join(names)}, but the message belongs in {address}: name "
-        "the transaction's broker with broker=, or send it on from there with App(outbox=)"
-    )
+    raise wrong_database(address, names)
 
 
 async def _has(settings: Settings, identity: str, strict: bool) -> bool:

@@ -341,7 +341,8 @@ def test_a_caller_without_a_transaction_on_the_file_is_refused(file, app):
     publish = SyncApp(app).publish
     with file.connect(isolation_level=None) as db, pytest.raises(ValueError, match="no transaction is open"):
         publish("orders", 1, using=db)
-    with type(file)(file.path.with_name("other.db")).connect() as db, pytest.raises(BrokerRefused, match="another"):
+    wrong = "in another database, but the message belongs in SQLite"
+    with type(file)(file.path.with_name("other.db")).connect() as db, pytest.raises(ValueError, match=wrong):
         publish("orders", 1, using=db)
     with pytest.raises(Unsupported, match="a connection of sqlite3"):
         publish("orders", 1, using=object())

@@ -8,7 +8,7 @@ from enum import Enum
 from typing import Any, Final, TypeVar
 
 from streamfw.brokerkit.store.caller_unit import CallerUnit, Committed
-from streamfw.brokerkit.store.callers import Drivers, callers_of
+from streamfw.brokerkit.store.callers import Drivers, callers_of, wrong_database
 from streamfw.contracts.store.transactions import Transactions
 from streamfw.message import Outgoing
 
@@ -36,8 +36,8 @@ class SqlCallerUnit(CallerUnit):
         self._callers = callers_of(using, drivers)
 
     @abstractmethod
-    def _wrong_database(self) -> Exception:
-        """Return the error for a caller that has no connection to the broker's database."""
+    def _address(self) -> str:
+        """Return the name of the broker's database for errors, without credentials."""
 
     async def _in_our_database(self, attempt: Callable[[Any], Awaitable[T | Elsewhere]]) -> T:
         """Call `attempt` with each driver's connection of the caller in turn, and return the first result that is not
@@ -46,7 +46,7 @@ class SqlCallerUnit(CallerUnit):
             result = await attempt(await caller.driver())
             if result is not ELSEWHERE:
                 return result
-        raise self._wrong_database()
+        raise wrong_database(self._address())
 
     async def witness(self, messages: Sequence[Outgoing], emitted: bool) -> Committed:
         """See `CallerUnit.witness`."""

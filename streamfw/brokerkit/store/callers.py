@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from inspect import isawaitable
@@ -28,6 +28,7 @@ __all__ = [
     "transaction_optional",
     "value_of",
     "warn_of_callers",
+    "wrong_database",
 ]
 
 _OPTIONAL: Final = ContextVar("streamfw_transaction_optional", default=False)
@@ -201,6 +202,16 @@ def may_trust(connections: int, among_several: bool) -> bool:
     and the app has no other broker that the connection could belong to (`among_several` is False).
     """
     return connections == 1 and not among_several
+
+
+def wrong_database(address: str, found: Sequence[str] = ()) -> ValueError:
+    """Return the error for a caller that has no connection to the broker's database at `address`. `found` names the
+    databases of the caller's connections, if the back end knows them."""
+    names = f" ({', '.join(found)})" if found else ""
+    return ValueError(
+        f"using=: this transaction is in another database{names}, but the message belongs in {address}: name the "
+        "transaction's broker with broker=, or send the message on from there with App(outbox=)"
+    )
 
 
 def no_transaction(advice: str = "begin one first") -> ValueError:
