@@ -17,7 +17,7 @@ from streamfw.config.settings import Settings
 from streamfw.engine.assembly.built import Built, BuiltSubscriber
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.errors import BuildError, ConfigError, NotRunning
-from streamfw.memory.broker import MemoryDelivery
+from streamfw.memory.source import MemoryDelivery
 from streamfw.vocabulary.lifespan import find_state
 from streamfw.vocabulary.parameters import DeliveryField
 
