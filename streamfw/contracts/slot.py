@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from contextvars import ContextVar
 from typing import Any
 
+from streamfw.message import MessageBatch
 from streamfw.message.delivery import Delivery
 from streamfw.outcome import NotYet
 from streamfw.util.clock import wall_time
@@ -83,8 +84,10 @@ class Slot:
     @property
     def messages(self) -> Sequence[Delivery]:
         """The messages of the running handler: one, or a batch."""
-        one: Any = self.message
-        messages: Sequence[Delivery] = getattr(one, "messages", () if one is None else (one,))
+        running: Any = self.message
+        if running is None:
+            return ()
+        messages: Sequence[Any] = running.messages if isinstance(running, MessageBatch) else (running,)
         return messages
 
     @property

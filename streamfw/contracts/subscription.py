@@ -1,9 +1,9 @@
-"""A subscriber as its broker sees it. `streamfw.broker` exports these names."""
+"""A subscriber as its broker sees it. `streamfw.broker` exports these types."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
-from typing import Literal, NamedTuple, Protocol, TypeAlias, runtime_checkable
+from typing import Final, Literal, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 from streamfw.deprecated.members import completed_pump, renamed_method
 from streamfw.message import Headers
@@ -13,9 +13,13 @@ from streamfw.outcome import DeadLetter, Outcome
 from .limits import Permits
 from .solo import Solo
 
-__all__ = ["NamesQueue", "Order", "PumpControl", "Route", "Routed", "Subscription", "Waiting"]
+__all__ = ["LEAST_ROOM", "NamesQueue", "Order", "PumpControl", "Route", "Routed", "Subscription", "Waiting"]
 
 Order = Literal["key", "partition"]
+
+LEAST_ROOM: Final = 0.25
+"""While a call of `Source.settle` runs, the pump fetches only if at least this share of its room is free. A source that
+delays a settlement until the next fetch must therefore leave that much room, or each would wait for the other."""
 
 
 class Waiting(NamedTuple):
@@ -33,6 +37,8 @@ class PumpControl(Protocol):
 
     solo: Solo
     """Stops the other subscribers of the app while a message runs that may have killed its process."""
+    source: object
+    """The `Source` of this pump, or None until it is open. A feature asks it for an optional contract."""
     on_crowded: Callable[[], None] | None
     """Set by a source that can store waiting deliveries. Called when they leave no room to fetch others."""
     on_idle: Callable[[], object] | None
@@ -259,6 +265,7 @@ class Subscription:
 class NoPump:
     """Used when a source runs without a runtime."""
 
+    source: object = None
     held = (0, 10_000)
     results = (0, 0)
     has_idle_worker = True

@@ -62,7 +62,7 @@ class Follower:
 
     def _followable(self) -> Followable | None:
         """Return the source if it can follow. An app that runs again has a new one."""
-        source = getattr(self._subscription.pump, "source", None)
+        source = self._subscription.pump.source
         if source is not self._seen:
             self._seen, self._source = source, source if isinstance(source, Followable) else None
             self._lost, self._answers, self._asking = 0, {}, asyncio.Lock()

@@ -72,6 +72,12 @@ class Facts(NamedTuple):
         """The subscriber has ``ordered_by=``."""
         return self.subscription.ordered_by is not None
 
+    @property
+    def has_total_limit(self) -> bool:
+        """A limit holds for the handlers of all processes together."""
+        permits = self.subscription.permits
+        return permits is not None and permits.total is not None
+
     def reads(self, *classes: str) -> bool:
         """Return whether the source object is of one of these classes. A plain name is a ``str``."""
         source = self.subscription.source
@@ -261,7 +267,7 @@ EXCEPTIONS: Final = (
     ),
     Exemption(
         ("free process",),
-        lambda it: it.subscription.workers > 1 and getattr(it.subscription.permits, "total", None) is not None,
+        lambda it: it.subscription.workers > 1 and it.has_total_limit,
         "after a burst, each worker may keep one message while it waits for the limit",
         where="a `Limit` over all processes",
     ),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from streamfw.brokerkit.leases.claims import Claimed
+from streamfw.contracts.subscription import LEAST_ROOM
 
 from .combined import Share
 from .deliveries import PostgresDelivery
@@ -39,7 +40,7 @@ class LeaseSource(QueueSource):
         keeps_up = share.used and (claimed.last or not claimed.some)
         self._caught_up = self._caught_up or keeps_up
         # A pump that is nearly full fetches again only after a settlement, so that must not wait for a claim.
-        has_room = 4 * (limit - len(claimed.deliveries)) >= limit + open_before
+        has_room = limit - len(claimed.deliveries) >= LEAST_ROOM * (limit + open_before)
         if keeps_up and has_room and self._history is None:
             self._messages.exchange = share.exchange
         elif self._messages.exchange is not None:

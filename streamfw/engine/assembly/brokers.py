@@ -9,7 +9,7 @@ from typing import Any
 
 from streamfw.broker import Broker, Connection
 from streamfw.config.brokers import make_broker, options_for
-from streamfw.config.settings import Settings
+from streamfw.config.settings import BrokerTable, Settings
 from streamfw.errors import ConfigError, StreamError
 from streamfw.util.django_setup import has_django_application
 
@@ -36,7 +36,11 @@ def make_brokers(settings: Settings, given: Mapping[str, str | Broker], errors: 
 
 def origins_of(settings: Settings, given: Mapping[str, str]) -> dict[str, str]:
     """Return where the URL of each broker comes from. The default broker is missing if nothing names it."""
-    return {name: getattr(table, "origin", "the settings") for name, table in settings.brokers.items()} | dict(given)
+    origins = dict.fromkeys(settings.brokers, BrokerTable.origin)
+    for name, table in settings.brokers.items():
+        if isinstance(table, BrokerTable):  # settings that the code has made have plain dicts
+            origins[name] = table.origin
+    return origins | dict(given)
 
 
 def system_of(broker: Broker) -> str:

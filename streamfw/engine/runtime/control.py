@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections.abc import Callable, Sequence
 
-from streamfw.broker import Delivery, Source
+from streamfw.broker import Delivery
 from streamfw.contracts.slot import SLOT
 from streamfw.contracts.solo import Solo
 from streamfw.deprecated.members import renamed_method
@@ -41,6 +41,7 @@ class Control:
         self, plan: Plan, solo: Solo, life: Life, flow: Flow, holds: Holds, surplus: Surplus, handover: Handover
     ) -> None:
         self.solo = solo
+        self.source: object = None  # set by `Pump.open`
         self.source_crowded: str | None = None
         self.waits_for_share = False
         self._plan, self._life, self._flow, self._handover = plan, life, flow, handover
@@ -77,11 +78,6 @@ class Control:
         self._flow.on_idle = callback
 
     # -- questions
-
-    @property
-    def source(self) -> Source:
-        """The pump's source, which exists after the pump has opened it. An inbox asks whether it is `Followable`."""
-        return self._life.source
 
     @property
     def results(self) -> tuple[int, int]:

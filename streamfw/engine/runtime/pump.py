@@ -113,6 +113,7 @@ class Pump:
         if self.plan.limiter is not None:
             await self.plan.limiter.connect(self.plan.subscription)
         self.source = await self._life.open(connection, self.plan.subscription)
+        self.control.source = self.source
 
     def start(self) -> None:
         """Begin to fetch, handle and settle."""

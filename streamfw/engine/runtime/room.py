@@ -8,6 +8,7 @@ from collections.abc import Callable
 from typing import Final, Literal, TypeAlias
 
 from streamfw.brokerkit.signal import Signal
+from streamfw.contracts.subscription import LEAST_ROOM
 from streamfw.observe.logs import SubscriberLog
 
 from .lanes import Lanes
@@ -120,7 +121,7 @@ class Room:
         """Return how many messages to fetch while `held` messages wait.
 
         To keep fetches few and large, half of the room must be free. If a worker is idle, any free room is enough.
-        But while a settlement runs, a quarter must be free even then, because more will be free in a moment.
+        But while a settlement runs, `LEAST_ROOM` must be free even then, because more will be free in a moment.
         """
         free = self.prefetch.room(self.in_flight - held, held)
         if free <= 0:
@@ -129,7 +130,7 @@ class Room:
         if free * 2 < capacity:
             if not self._pool.has_idle or self._pool.ready:
                 return 0
-            if free * 4 < capacity and self._settler.busy:
+            if free < LEAST_ROOM * capacity and self._settler.busy:
                 return 0
         return min(free, self.prefetch.at_once)
 
