@@ -23,19 +23,25 @@ Row = TypeVar("Row", bound=Hashable)
 
 def guarantees_of(one: BuiltSubscriber, broker: Broker, store: str | None) -> dict[str, str]:
     """Return the guarantees by their subjects. `store`: that of the app."""
+    return _with_those_of_broker(one, broker, dict(_own_guarantees(one, broker, store)))
+
+
+def _with_those_of_broker(one: BuiltSubscriber, broker: Broker, own: dict[str, str]) -> dict[str, str]:
+    """Return the broker's guarantees and the subscriber's `own`, which replace those of the same subject."""
     of_broker = guarantees(one.capabilities, broker.process_local, one.subscription, broker.url)
-    return {title_of(subject): words for subject, words in (*of_broker, *_own_guarantees(one, broker, store))}
+    return {title_of(subject): words for subject, words in (*of_broker, *own.items())}
 
 
 def notable_guarantees(one: BuiltSubscriber, broker: Broker, store: str | None) -> dict[str, str]:
     """Return the guarantees that a reader should not miss: how messages are delivered, the broker's exceptions from the
     usual promises, and what the subscriber has asked for."""
-    subjects = {"delivery", *dict(_own_guarantees(one, broker, store))}
+    own = dict(_own_guarantees(one, broker, store))
+    subjects = {"delivery", *own}
     if one.declaration.transactional:
         subjects.add("transactions")
     if one.declaration.ordered_by:
         subjects.add("order")
-    every = guarantees_of(one, broker, store)
+    every = _with_those_of_broker(one, broker, own)
     return {what: words for what, words in every.items() if what in subjects or words.startswith("exception:")}
 
 
