@@ -104,7 +104,7 @@ class Room:
         if not room and lanes.held and self.on_crowded is not None and self.is_crowded:
             self.on_crowded()
         elif held >= plan.held:
-            self._warn_held(held)
+            self._warn_of_waiting(held)
         return room
 
     @property
@@ -134,8 +134,12 @@ class Room:
                 return 0
         return min(free, self.prefetch.at_once)
 
-    def _warn_held(self, held: int) -> None:
+    def _warn_of_waiting(self, count: int) -> None:
+        """Log that `count` waiting messages have stopped the fetching, at most once in `QUIET` seconds."""
         if self._plan.clock() >= self._warned_at + QUIET:
             self._warned_at = self._plan.clock()
-            text = "%d messages wait behind others of their key; fetching stops until there are fewer"
-            self._log(logging.WARNING, text, held)
+            text = (
+                "%d messages wait for a retry, a limit or an earlier message with the same key; fetching stops until "
+                "fewer messages wait"
+            )
+            self._log(logging.WARNING, text, count)
