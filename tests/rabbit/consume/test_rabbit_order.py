@@ -228,6 +228,15 @@ async def test_a_process_that_starts_while_the_prefetch_grows_takes_the_larger_o
     assert handled == list(range(300))
 
 
+# The server answers the deletion of a stream at once, and tells the channels only when the files are gone. Until then
+# a channel writes to the old stream, and the server confirms those messages although no stream has them.
+UNTIL_THE_STREAM_IS_GONE = (
+    "#{name := Id} = amqqueue:get_type_state(Q),"
+    "Wait = fun Wait() -> case rabbit_stream_coordinator:members(Id) of {error, not_found} -> ok;"
+    " _ -> timer:sleep(5), Wait() end end, Wait(),"
+)
+
+
 @pytest.mark.parametrize(("kind", "ordered_by"), [("quorum", None), ("quorum", "key"), ("classic", None), (None, None)])
 async def test_a_queue_is_back_before_its_channel_hears_of_the_deletion(
     own_rabbit: OwnRabbit, kind: Kind | None, ordered_by: Literal["key"] | None
@@ -252,6 +261,7 @@ async def test_a_queue_is_back_before_its_channel_hears_of_the_deletion(
             "[(catch sys:suspend(Channel)) || Channel <- Channels],"  # that of a declaration may have closed
             '{ok, _} = rabbit_amqqueue:delete(Q, false, false, <<"tests">>),'
             '{new, _} = rabbit_amqqueue:declare(Name, true, false, amqqueue:get_arguments(Q), none, <<"tests">>),'
+            f"{UNTIL_THE_STREAM_IS_GONE if kind is None else ''}"
             "[(catch sys:resume(Channel)) || Channel <- Channels]",
         )
         await app.publish_many(name, range(1, 20), key_of=lambda _: "hot")
