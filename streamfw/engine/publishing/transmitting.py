@@ -35,8 +35,7 @@ FEW, WAITING, WAITING_BYTES = 100, 100_000, 256 * 1024 * 1024
 """At most `WAITING` messages, with `WAITING_BYTES` of bodies, may wait for a broker's answer. The bodies of the first
 `FEW` do not count. Without these limits, a slow or unreachable server would fill the memory of its publishers."""
 AT_ONCE = 1000
-"""The number of messages of one `publish_many` that go through the middleware at the same time. Without middleware, at
-most as many count as waiting."""
+"""The number of messages of one `publish_many` that go through the middleware at the same time."""
 
 
 async def send(connection: Connection, message: Outgoing) -> None:
@@ -102,7 +101,12 @@ class Transmitter:
                 size = len(message.body) if type(message.body) is bytes else 0
                 self._waiting_bytes += size
                 if self._waiting > WAITING or self._waiting_bytes > WAITING_BYTES:
-                    raise self._too_many(message, self._waiting - 1)
+                    raise Unavailable(
+                        f"{self._waiting - 1} messages wait already for broker {self._broker!r} to accept them: "
+                        "publish less at the same time, or see why it is slow",
+                        name=message.name,
+                        message_id=message.message_id,
+                    )
             if self._strict_names:
                 message.kept = False
             is_special = message.priority or message.delay or message.body is TOMBSTONE or self._routes.has_tables
@@ -137,38 +141,14 @@ class Transmitter:
             return ()
         if self.send != self._send:  # middleware or a tracer must see each message
             return await self._send_each(messages)
-        # The limits are for calls that pile up, and one large call must neither fail nor make other publishes fail. So
-        # a call among the first `FEW` counts as one message, and a later call as at most `AT_ONCE` messages.
-        number, size = 1, 0
-        if self._waiting >= FEW:
-            counted = messages[:AT_ONCE]
-            number = len(counted)
-            size = sum(map(len, [one.body for one in counted if type(one.body) is bytes]))
-            if self._waiting + number > WAITING or self._waiting_bytes + size > WAITING_BYTES:
-                refusals = [self._too_many(message, self._waiting) for message in messages]
-                self.count(refusals)
-                return refusals
         # A large call is slow on any broker, so its duration does not show that the broker is in trouble.
         began = time.monotonic() if self._timed and len(messages) <= FEW else None
-        self._waiting += number
-        self._waiting_bytes += size
         try:
             answers = await self._targets.target_of(messages[0]).publish(messages) or [None] * len(messages)
         finally:
-            self._waiting -= number
-            self._waiting_bytes -= size
             self._note_unanswered(messages[0], began)
         self.count(answers)
         return answers
-
-    def _too_many(self, message: Outgoing, waiting: int) -> Unavailable:
-        """Return the error for a message that would exceed `WAITING` or `WAITING_BYTES`."""
-        return Unavailable(
-            f"{waiting} messages wait already for broker {self._broker!r} to accept them: "
-            "publish less at the same time, or see why it is slow",
-            name=message.name,
-            message_id=message.message_id,
-        )
 
     async def _send_each(self, messages: list[Outgoing]) -> list[PublishError | None]:
         if messages[0].using is not None:  # the caller's connection runs one statement at a time, in the caller's task

@@ -145,43 +145,6 @@ async def test_what_waits_to_be_published_is_bounded(monkeypatch: pytest.MonkeyP
         await app.publish("q", 7)
 
 
-@pytest.mark.parametrize(("limit", "value"), [("WAITING", 7), ("WAITING_BYTES", 6)])
-async def test_calls_of_publish_many_that_pile_up_are_bounded(
-    monkeypatch: pytest.MonkeyPatch, limit: str, value: int
-) -> None:
-    monkeypatch.setattr(transmitting, "FEW", 1)
-    monkeypatch.setattr(transmitting, "AT_ONCE", 3)
-    monkeypatch.setattr(transmitting, limit, value)
-    gate = asyncio.Event()
-    publish = MemoryConnection.publish
-
-    async def slow(self: MemoryConnection, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
-        await gate.wait()
-        return await publish(self, messages)
-
-    monkeypatch.setattr(MemoryConnection, "publish", slow)
-    async with App(brokers={"default": MemoryBroker()}).running() as app:
-        for ending in ("cancelled", "answered", "answered"):  # each round finds the whole room again
-            gate.clear()
-            # Each call alone is larger than the limit. The first counts as one message, and the others as three.
-            calls = [asyncio.create_task(app.publish_many("q", list(range(10)))) for _ in range(4)]
-            await asyncio.sleep(0)
-            assert [call.done() for call in calls] == [False, False, False, True]
-            refusals = calls.pop().result()
-            assert [type(one) for one in refusals] == [Unavailable] * 10
-            assert len({one.message_id for one in refusals}) == 10
-            with pytest.raises(Unavailable, match="7 messages wait already"):
-                await app.publish("q", 1)
-            if ending == "cancelled":
-                for call in calls:
-                    call.cancel()
-                await asyncio.wait(calls)
-            else:
-                gate.set()
-                assert {type(one) for answers in await asyncio.gather(*calls) for one in answers} == {str}
-        assert [queue.waiting for queue in await app.connection().queues()] == [60]
-
-
 async def test_a_handler_that_swallows_its_timeout_is_told_of_and_cancelled_again(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
