@@ -93,12 +93,14 @@ class Backlogs:
         if not isinstance(connection, Retrying):
             return
         for one in live:
+            pump = one.pump
+            expected = pump.retries.in_broker([*pump.lanes.with_timers().values(), *pump.settler.unsettled])
             stored: Sequence[RetryingMessage] = ()
             if _stores_retries(one):
                 stored = await connection.retries(one.subscription, _RETRIES)
             elif not await _has_lost_its_retries(one, connection):
                 continue
-            one.pump.retries.take_over(stored, len(stored) < _RETRIES, one.pump.lanes.with_timers().values())
+            pump.retries.take_over(stored, len(stored) < _RETRIES, expected)
 
 
 def _measures_itself(one: BuiltSubscriber) -> bool:

@@ -64,17 +64,24 @@ class KnownRetries:
         attempt, error = self._errors.get(delivery.message_id, (0, ""))
         return error if attempt == delivery.attempt > 1 else ""
 
-    def take_over(self, stored: Sequence[RetryingMessage], complete: bool, here: Iterable[Delivery]) -> None:
+    def in_broker(self, here: Iterable[Delivery]) -> list[WaitingRetry]:
+        """Return the retries that the broker must have by now. The deliveries in `here` are still in this process."""
+        kept = {one.message_id for one in here}
+        return [one for one in self.by_id.values() if one.message_id not in kept]
+
+    def take_over(self, stored: Sequence[RetryingMessage], complete: bool, expected: Iterable[WaitingRetry]) -> None:
         """Add the retries that the broker lists in `stored`, such as those of an earlier process.
 
-        Forget the retries that are missing from the list, because an operator may have removed them, or another process
-        may have taken them early. If the list is not `complete`, forget only those that were in the previous list. The
-        deliveries in `here` wait in this process, so their retries are kept.
+        `expected` is what `in_broker` returned before the broker was asked, because the list says nothing about later
+        retries. Forget the expected retries that the list lacks: an operator may have removed them, or another process
+        may have taken them early. If the list is not `complete`, forget only those that were in the previous list.
         """
-        expected = set(self.by_id) if complete else self._listed
+        previous = self._listed
         self._listed = {one.message_id for one in stored}
-        for message_id in expected - self._listed - {one.message_id for one in here}:
-            self.by_id.pop(message_id, None)
+        for retry in expected:
+            is_missing = retry.message_id not in self._listed and (complete or retry.message_id in previous)
+            if is_missing and self.by_id.get(retry.message_id) is retry:
+                del self.by_id[retry.message_id]
         for one in stored:
             known = self.by_id.get(one.message_id)
             if known is None or known.attempt < one.attempt:

@@ -75,14 +75,19 @@ class Settler:
         self.groups = 0
         self.not_acked = 0  # how many in `done` are not acknowledged by a handler
         self.give_up_at: float | None = None
-        self._settling = False
+        self._settling: Sequence[Settlement] = ()  # the group that the source is settling
         self._blocked: list[Settlement] = []  # settlements that wait for another attempt
         self.rested: set[Signal] = set()  # waiters until everything is settled
 
     @property
     def busy(self) -> bool:
         """Whether a finished delivery is not settled yet."""
-        return self._settling or bool(self._done or self._blocked) or len(self._burials) > len(self._refused)
+        return bool(self._settling or self._done or self._blocked) or len(self._burials) > len(self._refused)
+
+    @property
+    def unsettled(self) -> list[Delivery]:
+        """The deliveries whose settlements the source has not confirmed yet."""
+        return [settlement.delivery for settlement in (*self._settling, *self._done, *self._blocked)]
 
     @property
     def releasing(self) -> bool:
@@ -99,7 +104,7 @@ class Settler:
         rest_until = 0.0
         while True:
             if not done:
-                self._settling = False
+                self._settling = ()
                 self._look_up()
                 if not self._drained:
                     await self._to_settle.wait()
@@ -114,7 +119,7 @@ class Settler:
                 await self._nap.wait_for(rest)
             group = done[:]
             done.clear()  # always the same list, because workers keep its append
-            self._settling = True
+            self._settling = group
             not_acked, self.not_acked = self.not_acked, 0
             began = clock()
             if not await self._settle(source, group, not_acked):
@@ -148,7 +153,7 @@ class Settler:
             if errors:
                 failed = {id(error.delivery) for error in errors}
                 self._errors(errors, sum(s.outcome is ACK and id(s.delivery) in failed for s in group))
-            self._settling = False
+            self._settling = ()
             self._settled(len(group), not_acked)
             return True
 

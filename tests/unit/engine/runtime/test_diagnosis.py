@@ -9,7 +9,7 @@ import pytest
 from streamfw import App, Backoff, Limit, subscriber
 from streamfw.contracts.administration import QueueStatus, RetryingMessage
 from streamfw.observe.diagnosis import Diagnosis, gravest, of_queue
-from tests.helpers import eventually
+from tests.helpers import eventually, pumps_of
 from tests.unit.rig import FakeSource, Order, away, pumping
 
 NEVER = Backoff(first=3600, max=3600)
@@ -130,3 +130,47 @@ async def test_the_state_follows_the_retries_in_the_broker(tmp_path, monkeypatch
         assert "KeyError: 'tea'" in reason(app, "held")
         await app.connection().withdraw("jobs", "default")
         await eventually(lambda: state(app) == ["idle"])
+
+
+@pytest.mark.parametrize("fails", ["before the list is read", "while the list is under way"])
+async def test_a_retry_that_is_newer_than_the_brokers_list_is_still_named(tmp_path, monkeypatch, fails):
+    monkeypatch.setattr("streamfw.app.backlogs.EVERY", 3600.0)  # a second list would hide the fault
+    may_settle, was_read, may_answer = asyncio.Event(), asyncio.Event(), asyncio.Event()
+
+    @subscriber("jobs", backoff=NEVER)
+    async def handle(number: int):
+        raise KeyError("tea")
+
+    async with App(handle, broker=f"sqlite:///{tmp_path}/shop.db", drain_timeout=0).running() as app:
+        (pump,) = pumps_of(app)
+        connection = app.connection()
+        settle, retries = type(pump.source).settle, type(connection).retries
+
+        async def settle_late(source, settlements):
+            await may_settle.wait()
+            return await settle(source, settlements)
+
+        async def answer_late(*arguments):
+            stored = await retries(*arguments)
+            assert not stored
+            was_read.set()
+            await may_answer.wait()
+            return stored
+
+        async def fail():
+            await app.publish("jobs", 1)
+            await eventually(lambda: pump.counters.retried)
+
+        monkeypatch.setattr(type(pump.source), "settle", settle_late)
+        monkeypatch.setattr(type(connection), "retries", answer_late)
+        if fails == "before the list is read":
+            await fail()
+        app.metrics()
+        await was_read.wait()
+        if fails == "while the list is under way":
+            await fail()
+        may_settle.set()
+        await eventually(lambda: not pump.in_flight)
+        may_answer.set()
+        await asyncio.sleep(0)
+        assert "KeyError: 'tea'" in reason(app, "retrying")
