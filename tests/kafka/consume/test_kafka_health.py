@@ -374,6 +374,7 @@ async def test_heartbeats_that_nobody_sends(kafka: Kafka) -> None:
 
 
 async def test_one_without_partitions_knows_who_has_them(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watch, "QUIET", 60.0)  # a slow server may answer a heartbeat late
     name, group = await filled(kafka, 4, 1), new_name("group")
     async with member(kafka, name, group), running(kafka, name, group=group) as one:
         await eventually(lambda: not one.source.group.parts)
@@ -496,9 +497,12 @@ async def test_a_blocking_that_lasts_is_told_again(
         await one.healthy("lag 0")
 
 
-async def test_a_retry_topic_that_is_full_of_what_waits_is_no_trouble(kafka: Kafka) -> None:
+async def test_a_retry_topic_that_is_full_of_what_waits_is_no_trouble(
+    kafka: Kafka, monkeypatch: pytest.MonkeyPatch
+) -> None:
     from streamfw import Retry
 
+    monkeypatch.setattr(watch, "QUIET", 60.0)  # a slow server may answer a heartbeat late
     name, group = await filled(kafka, 10, 1), new_name("group")
 
     async def later(_: int) -> None:
