@@ -6,13 +6,12 @@ A finding adds no state of its own: it is grave exactly if the queue's `Diagnosi
 from __future__ import annotations
 
 import difflib
-import re
 from collections.abc import Mapping, Sequence
-from fnmatch import fnmatchcase
 from typing import Final, NamedTuple
 
 from streamfw.util.printable import one_line
 from streamfw.util.quantities import age, counted
+from streamfw.util.wildcards import would_match
 
 from .depths import Depth
 from .diagnosis import Diagnosis, State, is_unread, log_backlog
@@ -85,7 +84,7 @@ def without_group(
     """Return the finding for messages that no group reads. `read_names`: the names that have groups."""
     if (wait := outbox_wait(queue.name)) is not None:
         return Finding(wait.state, wait.title, f"{_backlog(queue)} {wait.advice}")
-    if pattern := next((name for name in read_names if _would_match(name, queue.name)), None):
+    if pattern := next((name for name in read_names if would_match(name, queue.name)), None):
         reason = (
             f"{_backlog(queue)} The subscriber of {pattern} does not get them, because a name is no pattern. "
             f"Subscribe to {queue.name} itself."
@@ -97,12 +96,6 @@ def without_group(
     if can_discard:
         reason += f" `{command('purge', one_line(queue.name))}` discards what waits there."
     return Finding("no group", f"No group reads {queue.name}", reason)
-
-
-def _would_match(pattern: str, name: str) -> bool:
-    """Return whether `name` would fit `pattern`, if its ``*``, ``#``, ``>`` and ``{field}`` stood for any text."""
-    as_glob = re.sub(r"[#>]|\{\w+\}", "*", pattern)
-    return "*" in as_glob and fnmatchcase(name, as_glob)
 
 
 def _of_stopped(queue: Depth, diagnosis: Diagnosis, command: Command) -> Finding | None:

@@ -2,26 +2,14 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator
-from typing import Final
 
 from streamfw.broker import Broker, Routed
 from streamfw.util.functions import location_of
+from streamfw.util.wildcards import looks_like_pattern
 from streamfw.vocabulary.declaration import Declaration
 
 __all__ = ["wildcard_warnings", "with_wildcard_advice"]
-
-_WILDCARD: Final = re.compile(
-    r"""
-      \*                                  # orders.*, as in a shell, AMQP, NATS and Redis
-    | (^|[./:]) [#+>%?] ($|[./:])         # a whole word: orders.# of AMQP, orders/+ of MQTT, orders.> of NATS
-    | [%?]$                               # orders% of SQL, and orders? of a shell
-    | [./] \{\w+\} ($|[./])               # orders.{region} of FastStream; Redis's hash tags follow no dot
-    | ^\^ | \\[.dw] | \[\w-\w | \(.*\|    # parts of a regular expression
-    """,
-    re.VERBOSE,
-)
 
 
 def wildcard_warnings(d: Declaration, broker: Broker) -> Iterator[str]:
@@ -47,7 +35,7 @@ def with_wildcard_advice(d: Declaration, broker: Broker, mistakes: Iterable[str]
 
 
 def _has_wildcard(d: Declaration, broker: Broker) -> bool:
-    return broker.literal_names and d.schedule is None and _WILDCARD.search(d.name) is not None
+    return broker.literal_names and d.schedule is None and looks_like_pattern(d.name)
 
 
 def _remedy(broker: Broker) -> str:

@@ -1,0 +1,35 @@
+"""Recognises a name that was meant as a pattern. The build warns of such a name, and ``status`` explains its effect."""
+
+from __future__ import annotations
+
+import re
+from fnmatch import fnmatchcase
+from typing import Final
+
+__all__ = ["looks_like_pattern", "would_match"]
+
+_WILDCARD: Final = re.compile(
+    r"""
+      \*                                  # orders.*, as in a shell, AMQP, NATS and Redis
+    | (?<![^./:]) [#+>%?] (?![^./:])      # a whole word: orders.# of AMQP, orders/+ of MQTT, orders.> of NATS
+    | [%?]$                               # orders% of SQL, and orders? of a shell
+    | (?<=[./]) \{\w+\} (?![^./])         # orders.{region} of FastStream; Redis's hash tags follow no dot
+    """,
+    re.VERBOSE,
+)
+_PART_OF_EXPRESSION: Final = re.compile(r"^\^|\\[.dw]|\[\w-\w|\(.*\|")
+
+
+def looks_like_pattern(name: str) -> bool:
+    """Return whether `name` has a wildcard or a part of a regular expression."""
+    return bool(_WILDCARD.search(name) or _PART_OF_EXPRESSION.search(name))
+
+
+def would_match(pattern: str, name: str) -> bool:
+    """Return whether `pattern` looks like a pattern, and `name` would fit it. Each wildcard stands for any text."""
+    if _PART_OF_EXPRESSION.search(pattern):
+        try:
+            return re.match(pattern, name) is not None
+        except re.error:
+            return False
+    return looks_like_pattern(pattern) and fnmatchcase(name, _WILDCARD.sub("*", pattern))
