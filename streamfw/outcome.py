@@ -18,7 +18,7 @@ import msgspec
 from streamfw.errors.commits import refusal_behind
 from streamfw.errors.publishes import lacks_right, never_succeeds
 from streamfw.errors.tracebacks import place_of, summary_of, traceback_of
-from streamfw.errors.unawaited import ACCEPTED, blame_for_missing_await, check_awaited
+from streamfw.errors.unawaited import ACCEPTED, LAZY, blame_for_missing_await, check_awaited, warn_of_lazy_result
 
 from .errors import (
     Blocked,
@@ -276,6 +276,8 @@ class Policy:
             result.__traceback__ = result.__context__ = result.__cause__ = None
             return self._limited(message, result, None)
         if not isinstance(result, BaseException):
+            if type(result) in LAZY and self._handler is not None:
+                warn_of_lazy_result(result, self._handler)
             return ACK  # a value, for a reply or a unit test; `publishes=` has already used it
         if self._handler is not None:
             blame_for_missing_await(result, self._handler)

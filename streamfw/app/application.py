@@ -30,7 +30,6 @@ from streamfw.engine.assembly.built import AppDeclaration, Built
 from streamfw.engine.publishing.path import PublishPath
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.engine.publishing.replies import ReplyInbox
-from streamfw.engine.publishing.unawaited import log_unawaited_publishes
 from streamfw.errors import ConfigError, NotRunning, PublishError
 from streamfw.features.scheduling.scheduler import fire_now
 from streamfw.jobs.firings import keeper_of_firings, record_firing
@@ -40,6 +39,7 @@ from streamfw.observe.logs import configure_logging
 from streamfw.observe.metrics import Metric, collect
 from streamfw.observe.snapshot import AppSnapshot
 from streamfw.observe.tracing import Observation, Tracer
+from streamfw.observe.unawaited import log_unawaited_calls
 from streamfw.outbox.outbox import Outbox
 from streamfw.util import handler_process
 from streamfw.util.functions import location_of, name_of
@@ -141,7 +141,7 @@ class App:
     ) -> None:
         self._handlers: list[Callable[..., Any] | Router] = list(subscribers)
         self._given_handlers = Handlers(self._handlers, getattr(sys, "_getframe")(1))  # noqa: B009
-        log_unawaited_publishes()
+        log_unawaited_calls()
         self._config = config
         options = {
             "name": name,

@@ -9,17 +9,29 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Callable, Coroutine
+from functools import lru_cache
+from types import AsyncGeneratorType, GeneratorType
 from typing import Any, Final
 
-from streamfw.util.functions import function_of
+from streamfw.util.functions import function_of, location_of, name_of
 
 from .tracebacks import set_place
 
-__all__ = ["ACCEPTED", "blame_for_missing_await", "check_awaited", "missing_await", "unstarted_in"]
+__all__ = [
+    "ACCEPTED",
+    "LAZY",
+    "blame_for_missing_await",
+    "check_awaited",
+    "missing_await",
+    "unstarted_in",
+    "warn_of_lazy_result",
+]
 
 logger = logging.getLogger("streamfw.handler")
 ACCEPTED: Final[set[type]] = set()
 """The awaitable types that `check_awaited` has let pass. Callers may skip the check for a result of such a type."""
+LAZY: Final = frozenset({GeneratorType, AsyncGeneratorType, map})
+"""The types whose objects do their work only while they are iterated."""
 _NEEDS_PLACE: Final = "_streamfw_needs_place"
 
 
@@ -78,3 +90,21 @@ def check_awaited(result: object) -> None:
             kind.__module__,
             kind.__qualname__,
         )
+
+
+def warn_of_lazy_result(result: object, handler: Callable[..., Any]) -> None:
+    """Warn that nobody iterates the `result` of `handler`, which has one of the `LAZY` types."""
+    if inspect.isgenerator(result) and inspect.getgeneratorstate(result) != inspect.GEN_CREATED:
+        return  # Middleware or a codec has iterated it.
+    _warn_of_lazy_result(type(result).__name__, name_of(handler), location_of(handler))
+
+
+@lru_cache(maxsize=256)
+def _warn_of_lazy_result(kind: str, handler: str, location: str) -> None:
+    logger.warning(
+        "%s (%s) returned an object of type %s, which streamfw does not iterate, so the calls in it never run, and the "
+        "message is acknowledged: write a `for` loop in the handler, and await each async call (logged once)",
+        handler,
+        location,
+        kind,
+    )

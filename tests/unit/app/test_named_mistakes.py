@@ -91,7 +91,7 @@ async def test_a_publish_that_is_never_awaited(caplog: Log, recwarn: pytest.Warn
         await eventually(lambda: len(done) == 2)
     first, second = warnings_in(caplog)
     assert first.startswith(f"{__file__}:{ship.__code__.co_firstlineno + 2}: App.publish(..) was never awaited")
-    assert second.startswith("the handler of 'orders': App.publish_many(..) was never awaited")
+    assert "ship('orders'): App.publish_many(..) was never awaited" in second
     assert recwarn.pop(RuntimeWarning).filename == __file__, "Python's own warning keeps its place"
 
 

@@ -103,6 +103,51 @@ async def test_the_message_fails(handler, options, text, caplog, tmp_path):
     assert re.search(r"\(at \S*test_missing_await.py:\d+ in (forgets|returns_call|drops_call|__call__)", caplog.text)
 
 
+async def drops(order: int):
+    send(order)
+
+
+def drops_in_a_thread(order: int):
+    send(order)
+
+
+async def hides_in_a_dict(order: int):
+    return {"sent": send(order)}
+
+
+async def hides_in_a_tuple(order: int):
+    return order, send(order)
+
+
+async def hides_in_a_generator(order: int):
+    return (send(one) for one in [order])
+
+
+NEVER_AWAITED = "('orders'): send(..) was never awaited, so it never ran, and that does not fail the message"
+
+
+@pytest.mark.filterwarnings("ignore:coroutine 'send' was never awaited")
+@pytest.mark.parametrize(
+    ("handler", "text"),
+    [
+        (drops, f"{NEVER_AWAITED} (at {__file__}:{drops.__code__.co_firstlineno + 1}, logged once)"),
+        (drops_in_a_thread, f"{NEVER_AWAITED} (at {__file__}:"),
+        (hides_in_a_dict, f"{NEVER_AWAITED} (logged once)"),
+        (hides_in_a_tuple, f"{NEVER_AWAITED} (logged once)"),
+        (hides_in_a_generator, "returned an object of type generator, which streamfw does not iterate"),
+    ],
+    ids=lambda value: getattr(value, "__name__", "text"),
+)
+async def test_work_that_cannot_fail_its_message_is_logged_once(handler, text, caplog):
+    async with App(subscriber("orders")(partial(handler)), broker="memory://").running() as app:
+        send("outside of a handler")
+        await app.publish_many("orders", [1, 2])
+        await eventually(lambda: pumps_of(app)[0].counters.acked == 2)
+    (warning,) = caplog.messages
+    assert warning.startswith(handler.__name__)
+    assert text in warning
+
+
 async def test_middleware_may_await_a_returned_coroutine_and_may_await_later():
     sent, postponed = [], []
 

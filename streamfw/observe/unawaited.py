@@ -1,7 +1,8 @@
-"""Logs a publish that is called and never awaited, as in a `def` handler.
+"""Logs a coroutine that is never awaited: each publish, and whatever a handler calls.
 
 Only Python notices that, when it discards the coroutine. Its own warning does not reach the log, and does not say that
-a message is lost. So this wraps the function that issues that warning, which costs a correct publish nothing.
+work is lost. So this wraps the function that issues that warning, which costs correct code nothing. That function can
+run at any later time, so it cannot fail the handler's message.
 """
 
 from __future__ import annotations
@@ -14,8 +15,9 @@ from types import CoroutineType
 from typing import Any, Final, Self
 
 from streamfw.contracts.slot import SLOT
+from streamfw.util import handler_process
 
-__all__ = ["log_unawaited_publishes"]
+__all__ = ["log_unawaited_calls"]
 
 logger = logging.getLogger("streamfw")
 _HOOK: Final = "_warn_unawaited_coroutine"  # CPython looks it up in `warnings` for each coroutine
@@ -34,7 +36,7 @@ _MODULES: Final = ("streamfw.app.application", "streamfw.engine.publishing.publi
 
 
 @cache
-def log_unawaited_publishes() -> None:
+def log_unawaited_calls() -> None:
     """Begin to log them in this process, once for each place."""
     if not hasattr(warnings, _HOOK):
         return
@@ -47,23 +49,43 @@ def log_unawaited_publishes() -> None:
         def __new__(cls, coroutine: CoroutineType[Any, Any, Any]) -> Self:
             module = coroutine.cr_frame and coroutine.cr_frame.f_globals.get("__name__")
             if module in _MODULES and coroutine.__name__ in _METHODS:
-                _log(coroutine.__qualname__, _place())
+                _log_publish(coroutine.__qualname__, _line() or _subscriber() or "a handler")
+            elif subscriber := _subscriber():
+                _log_call(coroutine.__qualname__, subscriber, _line())
             return super().__new__(cls)
 
     setattr(warnings, _HOOK, Hook)
 
 
-def _place() -> str:
-    """Return the line that discards the coroutine, or the handler if that has returned already."""
+def _line() -> str:
+    """Return the file and line that discard the coroutine. Empty if its handler has returned already."""
     frame = getattr(sys, "_getframe")(1).f_back  # noqa: B009
-    if frame is not None and not frame.f_globals.get("__name__", "").startswith(("streamfw.", "asyncio.")):
-        return f"{frame.f_code.co_filename}:{frame.f_lineno}"
-    slot = SLOT.get(None)
-    return f"the handler of {slot.messages[0].name!r}" if slot is not None and slot.messages else "a handler"
+    if frame is None or frame.f_globals.get("__name__", "streamfw.").startswith(("streamfw.", "asyncio.")):
+        return ""
+    return f"{frame.f_code.co_filename}:{frame.f_lineno}"
+
+
+def _subscriber() -> str:
+    """Return the subscriber that the calling code runs for. Empty outside of handlers."""
+    if (slot := SLOT.get(None)) is not None:
+        return slot.subscriber
+    work = handler_process.WORK.get()
+    return "" if work is None else work[0]
 
 
 @cache
-def _log(method: str, place: str) -> None:
+def _log_call(function: str, subscriber: str, line: str) -> None:
+    logger.warning(
+        "%s: %s(..) was never awaited, so it never ran, and that does not fail the message (%slogged once). Put "
+        "`await` before the call, in an `async def` handler",
+        subscriber,
+        function,
+        f"at {line}, " if line else "",
+    )
+
+
+@cache
+def _log_publish(method: str, place: str) -> None:
     logger.warning(
         "%s: %s(..) was never awaited, so nothing was sent (logged once). In `async def`, await it. A `def` handler "
         'takes a parameter `out: Annotated[SyncPublisher[T], "a name"]` and calls `out.publish(payload)`. Other code '
