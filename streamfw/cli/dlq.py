@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Annotated, TypeVar
+from dataclasses import dataclass
+from typing import Annotated, Generic, TypeVar
 
 import msgspec
 import typer
@@ -69,31 +70,41 @@ Limit = Annotated[int, typer.Option(min=1, help="How many, the oldest first.")]
 _LOOKED_AT = 10_000  # the most letters that are shown with details
 
 
-class _Where(msgspec.Struct):
+@dataclass(frozen=True)
+class _Answer(Generic[T]):
+    """The result of a command's work. `meant`: the name at which the dead letters wait instead, if there is one."""
+
+    value: T
+    meant: str | None
+
+
+class _Where(msgspec.Struct, frozen=True):
     """The dead letters that a command means."""
 
     name: str
     broker: str | None
     app: str | None
     group: str | None
-    meant: str | None = None  # set by `do`: `name` is empty, and its own dead letters wait at this name
 
-    def do(self, work: Callable[[DeadLetters], Awaitable[T]], verb: str = "list", *options: str) -> T:
-        """Connect, and return what `work` returns. Raises `CommandError` if there is no such queue.
+    def do(self, work: Callable[[DeadLetters], Awaitable[T]], verb: str = "list", *options: str) -> _Answer[T]:
+        """Connect, and answer with what `work` returns. Raises `CommandError` if there is no such queue.
 
         If the dead letters wait at another name, the command `verb` is proposed with that name and the `options`.
         """
         place = place_of(self.name, self.broker, self.app)
         not_memory(place.broker, f"{self.name!r} is empty on")
 
-        async def connected(connection: Connection) -> T:
+        async def connected(connection: Connection) -> _Answer[T]:
             letters = await Administration.of(connection).dead_letters(self.name)
-            if not await letters.list(1):
+            oldest = await letters.list(1)
+            meant = None
+            if not any(map(is_dead_letter, oldest)):
+                meant = await _with_dead_letters_of(self.name, connection, place.subscriptions)
+            if meant is not None:
+                self._point_to(meant, verb, options)
+            elif not oldest:  # On RabbitMQ, a name with dead letters need not be a queue itself.
                 await require_queue(connection, self.name, place.subscriptions)
-                self.meant = await _with_dead_letters_of(self.name, connection, place.subscriptions)
-                if self.meant is not None:
-                    self._point_to(self.meant, verb, options)
-            return await work(reopening(of_group(letters, self.group), connection))
+            return _Answer(await work(reopening(of_group(letters, self.group), connection)), meant)
 
         return on_broker(place.broker, connected)
 
@@ -102,9 +113,9 @@ class _Where(msgspec.Struct):
         command = proposed("dlq", verb, meant, *options, *group)
         warn(f"the dead letters of {self.name} are at {meant}, so give that name: `{command}`")
 
-    def nothing(self) -> str:
-        """Return the words for a result without letters."""
-        if self.meant is not None:
+    def nothing(self, answer: _Answer[T]) -> str:
+        """Return the words for an answer without letters."""
+        if answer.meant is not None:
             return f"Nothing is at {self.name} itself."
         if self.group is not None:
             return f"{self.name} has no dead letters of group {self.group}."
@@ -171,12 +182,13 @@ def list_letters(
         return matching(await read, search)[skip:end]
 
     where = _Where(name, broker, app, group)
-    letters = where.do(page)
+    answer = where.do(page)
+    letters = answer.value
     if json:
         say_json(as_records(letters[:limit]))
         return
     if not letters:
-        say("No dead letter matches --search and --skip." if search or skip else where.nothing())
+        say("No dead letter matches --search and --skip." if search or skip else where.nothing(answer))
         return
     shown = table("id", "time (UTC)", "origin", "attempt", "error", right=("attempt",))
     for letter in letters[:limit]:
@@ -201,12 +213,13 @@ def errors(
 ) -> None:
     """Count the oldest 10,000 dead letters by the type and the place of their error."""
     where = _Where(name, broker, app, group)
-    letters = where.do(lambda found: found.list(_LOOKED_AT), "errors")
+    answer = where.do(lambda found: found.list(_LOOKED_AT), "errors")
+    letters = answer.value
     columns = ("letters", "error", "place", "origin", "oldest")
     rows = [
         (len(one.letters), one.error, one.place, one.origin, one.letters[0].message_id) for one in by_error(letters)
     ]
-    if needs_table([dict(zip(columns, row, strict=True)) for row in rows], json, where.nothing()):
+    if needs_table([dict(zip(columns, row, strict=True)) for row in rows], json, where.nothing(answer)):
         shown = table(*columns, right=("letters",))
         for count, error, *facts in rows:
             shown.add_row(number(count), cell(error.replace("\n", "; ")), *map(cell, facts))
@@ -228,13 +241,14 @@ def show(
 ) -> None:
     """Show complete dead letters with headers, body and traceback: the oldest, or those of --id."""
     where = _Where(name, broker, app, group)
-    letters = where.do(lambda found: _by_id(found, ids) if ids else found.list(limit or 1), "show", *_as_options(ids))
+    answer = where.do(lambda found: _by_id(found, ids) if ids else found.list(limit or 1), "show", *_as_options(ids))
+    letters = answer.value
     if json:
         say_json(as_records(letters[:limit]))
     for letter in () if json else letters[:limit]:
         _show(letter)
     if not letters and not ids and not json:
-        say(where.nothing())
+        say(where.nothing(answer))
     if missing := sorted(set(ids or ()) - {letter.message_id for letter in letters}):
         raise CommandError(f"not in {name}: {', '.join(missing)}")
 
@@ -286,6 +300,9 @@ def purge(
     chosen = _chosen(ids, all_, "purge")
     where = _Where(name, broker, app, group)
     if chosen is None and not yes:
+        if not force and _is_the_wrong_name(where):
+            say("0 discarded.")
+            return
         whose = "" if group is None else f" of group {group}"
         target = place_of(name, broker, app).broker.describe()
         confirm(f"On {target}: Discard every {'message' if force else 'dead letter'}{whose} in {name}?")
@@ -317,6 +334,14 @@ def purge(
         where.do(discard)
     finally:
         release_sets(broker, app, purged)
+
+
+def _is_the_wrong_name(where: _Where) -> bool:
+    """Look at a name before the user is asked to confirm its purge. Return whether it is empty, and its dead letters
+    wait at another name. Raises `CommandError` if there is no such queue, or if its messages are no dead letters."""
+    answer = where.do(lambda found: _seen(found, None))
+    _only_dead_letters(where.name, answer.value, "discarded")
+    return answer.meant is not None and not answer.value
 
 
 def _chosen(ids: Sequence[str] | None, all_: bool, verb: str) -> list[str] | None:

@@ -12,6 +12,7 @@ from uuid import uuid4
 
 import pytest
 
+from streamfw import App, subscriber
 from tests.brokers.cli_kit import Run, commands_on
 from tests.helpers import eventually
 from tests.services.rabbit import Rabbit
@@ -40,11 +41,14 @@ def sqlite(tmp_path):
     return SimpleNamespace(url=f"sqlite:///{tmp_path}/shop.db")
 
 
-@pytest.mark.soak_for(kind=["kafka", "rabbit", "redis"])
-@pytest.mark.parametrize(
+on_each_server = pytest.mark.parametrize(
     ("kind", "fixture"),
     [("postgres", "database"), ("kafka", "kafka"), ("rabbit", "rabbit"), ("redis", "own_redis"), ("sqlite", "sqlite")],
 )
+
+
+@pytest.mark.soak_for(kind=["kafka", "rabbit", "redis"])
+@on_each_server
 def test_what_waits_on_a_real_server(
     kind: str, fixture: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -82,6 +86,87 @@ async def _fail_once(module: str, directory: Path, name: str) -> None:
     async with app.running():
         await app.publish(name, 0)
         await eventually(lambda: app.snapshot().subscribers[0].counters["dead"], 30, "the dead letter")
+
+
+FIRST_HOUR = """
+import logging
+from streamfw import App, subscriber
+
+async def send(order): ...
+
+@subscriber("{name}", attempts=1)
+async def ship(order: int):
+    return send(order)
+
+@subscriber("{name}-ping")
+def ping() -> None:
+    logging.getLogger("shop").warning("ping")
+
+app = App(ship, ping, name="shop")
+"""
+
+
+@pytest.mark.soak_for(kind=["kafka", "postgres", "rabbit", "redis"])
+@on_each_server
+def test_the_mistakes_of_a_first_hour(
+    kind: str,
+    fixture: str,
+    request: pytest.FixtureRequest,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    server = request.getfixturevalue(fixture)
+    url = (server.dsn if kind == "postgres" else server.url) + OPTIONS[kind]
+    run: Run = commands_on(url, tmp_path, monkeypatch, columns=300)
+    module, name = f"shop_{uuid4().hex[:8]}", f"orders-{uuid4().hex[:8]}"
+    (tmp_path / f"{module}.py").write_text(FIRST_HOUR.replace("{name}", name))
+    sys.path.insert(0, str(tmp_path))
+    app = importlib.import_module(module).app
+
+    async def handle_both() -> str:
+        async with app.running():
+            await app.publish(name, 1)
+            message_id: str = await app.publish(f"{name}-ping", b"any body")
+            await eventually(lambda: all(one.counters["settled"] for one in app.snapshot().subscribers), 30)
+        return message_id
+
+    message_id = asyncio.run(handle_both())
+    (record,) = [vars(one) for one in caplog.records if one.name == "shop"]
+    assert (record["subscriber"], record["message_id"]) == (f"ping('{name}-ping')", message_id)
+
+    for command in (["list"], ["show"], ["errors"], ["requeue", "--all"], ["purge", "--all"]):
+        for options in ([], ["--app", f"{module}:app"]):
+            _, out, error = run("dlq", *command, name, *options)
+            assert f"the dead letters of {name} are at {name}.dead" in error, command
+            assert "Discard every" not in out
+    assert "returned the coroutine of send()" in run("dlq", "list", f"{name}.dead", "--json")[1]
+
+    code, out, error = run("check", f"{module}:app", "--broker", url)
+    assert (code, error) == (0, "")
+    assert len(out.splitlines()) < 40
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("kind", "fixture"), [("postgres", "database"), ("redis", "own_redis")])
+def test_status_explains_a_wildcard(
+    kind: str, fixture: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server = request.getfixturevalue(fixture)
+    url = (server.dsn if kind == "postgres" else server.url) + OPTIONS[kind]
+    run: Run = commands_on(url, tmp_path, monkeypatch, columns=300)
+
+    @subscriber("orders/+")
+    async def ship(order: int) -> None: ...
+
+    async def publish() -> None:
+        async with App(ship).running() as app:
+            await app.publish("orders/new", 1)
+
+    asyncio.run(publish())
+    out = run("status")[1]
+    assert "The subscriber of orders/+ does not get them" in out
+    assert "purge" not in out
 
 
 def test_rabbitmq_without_an_app(rabbit: Rabbit, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

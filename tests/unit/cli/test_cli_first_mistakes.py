@@ -23,7 +23,9 @@ def run(url):
     return run
 
 
-@pytest.mark.parametrize("command", ["list", "show", "errors", "requeue --all", "purge --all --yes", "list --json"])
+@pytest.mark.parametrize(
+    "command", ["list", "show", "errors", "requeue --all", "purge --all --yes", "purge --all", "list --json"]
+)
 async def test_the_name_of_a_queue_leads_to_its_dead_letters(url, run, command):
     @subscriber("orders", attempts=1)
     async def ship(order: int) -> None:
@@ -39,6 +41,7 @@ async def test_the_name_of_a_queue_leads_to_its_dead_letters(url, run, command):
     assert f"streamfw dlq {corrected} --broker {url}" in answer.stderr
     assert "orders.dead" not in answer.stdout
     assert "is empty" not in answer.stdout
+    assert "Discard" not in answer.stdout
     assert "no tea" in (await run("dlq", "list", "orders.dead", "--json")).stdout
 
 
@@ -60,7 +63,7 @@ async def test_a_body_that_is_nearly_json_is_published_with_a_warning(run, body,
 
 
 @pytest.mark.filterwarnings("ignore:.*orders")
-@pytest.mark.parametrize("pattern", ["orders.*", "orders.#", "orders.{kind}"])
+@pytest.mark.parametrize("pattern", ["orders.*", "orders.+", "orders%"])
 async def test_status_does_not_offer_to_discard_what_a_pattern_was_meant_to_get(url, run, pattern):
     @subscriber(pattern)
     async def ship(order: int) -> None: ...
