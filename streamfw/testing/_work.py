@@ -14,6 +14,7 @@ Theory of operation
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
@@ -262,6 +263,10 @@ class Work:
             return f"{one.where} waits for a fuller batch than message {ids}{more}"
         asleep = id(_waits_for(slot)) in sleepers
         advance = "await tb.advance" if self.next_rest is None else "tb.advance"
+        limiter = one.pump.plan.limiter
+        if slot.started == math.inf and limiter is not None and limiter.in_line:
+            remedy = f"if a rate is used up, `{advance}(seconds)` lets time pass"
+            return f"{one.where} has not begun message {ids}{more}, which waits for its Limit ({remedy})"
         hint = f" (asleep: `{advance}(seconds)` lets time pass)" if asleep else ""
         return f"{one.where} runs with message {ids}{more}{_place(slot.task)}{hint}"
 

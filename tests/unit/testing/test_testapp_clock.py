@@ -15,7 +15,7 @@ from typing import Annotated, ParamSpec
 
 import pytest
 
-from streamfw import App, Attempt, Backoff, Batch, Publisher, Retry, subscriber
+from streamfw import App, Attempt, Backoff, Batch, Limit, Publisher, Retry, subscriber
 from streamfw.errors import Unsupported
 from streamfw.testing import NotSettled, TestApp
 from streamfw.testing._clock import SLACK
@@ -362,6 +362,25 @@ async def test_a_sleeping_handler_is_told_from_a_stuck_one() -> None:
         await begun.wait()
         with pytest.raises(NotSettled, match=r"asleep: `await tb\.advance"):
             await tb.settle(timeout=0.05)
+
+
+@on_asyncio
+async def test_settle_names_a_message_that_waits_for_a_rate() -> None:
+    handled = asyncio.Event()
+
+    @subscriber("orders", limit=Limit(1, per=HOUR))
+    async def ship(number: int) -> None:
+        handled.set()
+
+    async with TestApp(App(ship)) as tb:
+        await tb.publish("orders", 1)
+        second = await tb.publish("orders", 2)
+        await handled.wait()
+        await tb.advance(0)
+        with pytest.raises(NotSettled, match=rf"has not begun message {second} .* waits for its Limit .*tb\.advance"):
+            await tb.settle(timeout=0.05)
+        await tb.advance(HOUR + 1)
+        await tb.settle()
 
 
 @on_asyncio
