@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from types import ModuleType
+from types import CoroutineType, ModuleType
 from typing import Any, Final
 
 import msgspec
@@ -107,6 +107,8 @@ def _other_argument(given: object) -> str | None:
         return (
             f"{given!r} is text, and a handler is the function itself. To name the app, write App(.., name={given!r})"
         )
+    if isinstance(given, CoroutineType):
+        return f"{given.__name__}(..) is called, and a handler is the function itself: write App({given.__name__})"
     if isinstance(given, ModuleType):
         return f"{given.__name__} is a module: give its handlers one by one, or a Router that has them"
     for kind, keyword in _KEYWORDS.items():

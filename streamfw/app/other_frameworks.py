@@ -16,9 +16,13 @@ _REMEDIES: Final = {
     ),
     "task": 'mark the function with @app.subscriber("a name"), and start it with app.publish("a name", payload)',
     "publisher": 'write @subscriber(.., publishes="a name"), or make a Publisher for App(.., publishers=[..])',
-    "send_task": 'write await app.publish("a name", payload), or use SyncApp(app) in code without an event loop',
+    "subscribe consumer handler": 'mark the function with @app.subscriber("a name")',
+    "every cron periodic": "mark the function with @every(..) or @cron(..) from streamfw, and give it to App(..)",
+    "middleware add_middleware": "give middleware to the app, as in App(.., middleware=[timed])",
+    "send send_task enqueue": 'write await app.publish("a name", payload), or use SyncApp(app) in blocking code',
     "publish_batch": 'write await app.publish_many("a name", payloads)',
     "start startup connect": "write `async with app.running():`, or app.run() as the whole program",
+    "stop close shutdown": "the app drains at the end of `async with app.running():`, and app.run() drains on SIGTERM",
 }
 
 

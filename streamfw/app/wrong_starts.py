@@ -8,6 +8,7 @@ from functools import partial, wraps
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, TypeVar
 
+from streamfw.errors.task_methods import explain_task_method
 from streamfw.util.refusal import Refusal
 
 __all__ = ["NO_CONTEXT", "NO_WEB_APP", "Running", "run_context"]
@@ -43,6 +44,7 @@ class Running(Generic[A]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool | None:
+        explain_task_method(error)
         return await self._context.__aexit__(kind, error, trace)
 
     def __call__(self, function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
@@ -61,6 +63,12 @@ class Running(Generic[A]):
 
         def __await__(self):
             raise TypeError(f"app.running() is entered, not awaited: {_REMEDIES}")
+
+        def __getattr__(self, name):
+            raise AttributeError(
+                f"app.running() has no attribute {name!r}, because it is not the app and has not started it: write "
+                "`async with app.running():`, and use the app in that block"
+            )
 
 
 def run_context(method: Callable[Concatenate[A, P], AsyncIterator[A]]) -> Callable[Concatenate[A, P], Running[A]]:

@@ -20,6 +20,7 @@ import typer
 from streamfw.app import App
 from streamfw.config.reading import CONFIG
 from streamfw.errors import StreamError
+from streamfw.errors.task_methods import explain_task_method
 from streamfw.util.django_setup import VARIABLE, has_tasks, set_up_django, task_aliases
 from streamfw.vocabulary.declaration import declarations
 
@@ -137,6 +138,7 @@ def _below(missing: str) -> str:
 
 def _failed(name: str, error: BaseException) -> str:
     """Describe an error by file and line, without source text, which may contain a password."""
+    explain_task_method(error)
     frames = traceback.extract_tb(error.__traceback__)
     own = [
         frame for frame in frames if not frame.filename.startswith("<frozen importlib") and frame.filename != __file__

@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import msgspec
 
 from streamfw.errors import NotRunning
+from streamfw.vocabulary.app_argument import require_app
 
 if TYPE_CHECKING:
     from streamfw.app import App
@@ -83,11 +84,7 @@ def lifespan(
 
 def _require_app(app: object, function: str, example: str) -> None:
     """A web framework that is given the `function` itself calls it with its own application or with a request."""
-    if not hasattr(app, "running") and not hasattr(app, "health"):
-        raise TypeError(
-            f"{function}() takes the streamfw App, not {type(app).__name__}: call it with your App, and give the "
-            f"result to the web application, as in {example}"
-        )
+    require_app(app, function, f"call it with your App, and give the result to the web application, as in {example}")
 
 
 def require_loop_of(app: App) -> None:

@@ -30,6 +30,7 @@ from streamfw.util import handler_process
 from streamfw.util.locks import SetupLock
 from streamfw.util.refusal import Refusal
 from streamfw.util.waiting import run_here, run_in, start_thread, with_loop
+from streamfw.vocabulary.app_argument import require_app
 from streamfw.vocabulary.router import Router
 
 from .own_locks import locking_connection
@@ -71,6 +72,7 @@ class SyncApp:
     """
 
     def __init__(self, app: App, *, subscribe: bool | None = None, wait: float = 10.0) -> None:
+        require_app(app, "SyncApp", "write SyncApp(app), or SyncApp(App(broker=url)) in a program that only publishes")
         self.app, self._subscribe, self._wait = app, subscribe, wait
         self._lock = _locks.setdefault(app, SetupLock())  # for starting and ending; the app's thread never takes it
         self._stop: Callable[[], object] | None = None

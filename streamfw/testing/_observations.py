@@ -15,6 +15,7 @@ from streamfw.codec import Codec, JsonCodec, decoded
 from streamfw.errors import NotRunning
 from streamfw.message import CONTENT_TYPE
 from streamfw.outcome import Ack, DeadLetter, Drop, Outcome, Retry
+from streamfw.vocabulary.app_argument import require_app
 
 from ._records import Published, Received, Sent, Watched
 
@@ -39,6 +40,8 @@ class Observations(ABC):
     _routes: dict[str, TableRoutes]
 
     def __init__(self, app: App) -> None:
+        kit = type(self).__name__
+        require_app(app, kit, f"write {kit}(app) with the App that has your handlers, or {kit}(App(ship)) for one")
         self.app = app
 
     # -- looking

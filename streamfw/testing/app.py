@@ -15,10 +15,12 @@ from streamfw.engine.runtime.fetcher import Fetcher
 from streamfw.engine.runtime.plan import Plan
 from streamfw.engine.runtime.workers import WorkerPool
 from streamfw.errors import NotRunning, Unsupported
+from streamfw.errors.task_methods import explain_task_method
 from streamfw.integrations.asgi import TESTED
 from streamfw.jobs.keeper import Keeper
 from streamfw.message import Message, Outgoing
 from streamfw.outcome import Outcome
+from streamfw.util.advice import no_seconds
 from streamfw.util.refusal import Refusal
 from streamfw.vocabulary.publish_options import PublishOptions
 
@@ -124,6 +126,7 @@ class TestApp(Observations):
         with self._stack:
             failure = await self._end()
         if error is not None:
+            explain_task_method(error)
             for one in (*self._failures.take(), *([failure] if failure not in (None, error) else ())):
                 if one is not error:
                     error.add_note("\n".join([f"meanwhile: {one!r}", *getattr(one, "__notes__", ())]))
@@ -281,6 +284,8 @@ class TestApp(Observations):
         Messages that wait for their time (a delay, a retry) are left waiting. Use `advance` for them. An incomplete
         batch is handled without its wait. Tasks that a handler started and did not await are unknown here.
 
+        A used-up rate of the whole subscriber is waited for in real time. So test a `Limit` with `advance`.
+
         Raises errors of handlers (several as an `ExceptionGroup`), `NotSettled` after `timeout` seconds of real time,
         and the error that ended the app.
         """
@@ -326,6 +331,8 @@ class TestApp(Observations):
         `Unsupported` on uvloop, whose clock cannot be set. With ``live=True``, time really passes, and must be less
         than `timeout`.
         """
+        if not hasattr(seconds, "__float__"):
+            raise no_seconds("advance(..)", seconds)
         if not seconds >= 0:
             raise ValueError(f"advance({seconds!r}): seconds, zero or more")
         bound = self._timeout if timeout is None else timeout

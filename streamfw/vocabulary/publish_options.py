@@ -112,6 +112,10 @@ def encoding_error(error: Exception, name: str, message_id: str) -> PublishError
     why = f"the payload cannot be encoded: {error}"
     if why.endswith("a coroutine has no encoding"):
         why += "; await the call that returns the value"
+    elif why.endswith("a generator has no encoding"):
+        why += "; write list(..) around it, or use publish_many for one message per element"
+    elif why.endswith((" type has no encoding", "Meta has no encoding", "Metaclass has no encoding")):
+        why += "; this is a class, so call it to make an instance, as in Order(..)"
     elif why.endswith("has no encoding"):
         why += "; give its id or its plain fields instead, in a dict, dataclass, Struct or pydantic model"
     return Rejected(why, name=name, message_id=message_id)

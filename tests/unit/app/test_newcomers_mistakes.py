@@ -1,0 +1,106 @@
+"""Mistakes that are easy to make with the README and the tutorial at hand. Each gets an error with a remedy."""
+
+from datetime import timedelta
+from unittest.mock import Mock
+
+import msgspec
+import pytest
+from fastapi import FastAPI
+from pydantic import BaseModel
+
+from streamfw import App, subscriber
+from streamfw.cli.app_loading import load_app
+from streamfw.errors import CommandError, Rejected
+from streamfw.integrations.asgi import lifespan
+from streamfw.integrations.sync import SyncApp
+from streamfw.testing import SyncTestApp, TestApp
+
+PUBLISH_INSTEAD = r"has no attribute '\w+': a handler of streamfw is a plain function, so publish to the name"
+
+
+def shipping():
+    @subscriber("orders")
+    async def ship(order: int) -> None: ...
+
+    return ship
+
+
+@pytest.mark.parametrize("method", ["delay", "apply_async", "kiq", "defer"])
+async def test_a_handler_started_like_a_task(method):
+    ship = shipping()
+    assert not hasattr(ship, method)
+    for context in (App(ship, broker="memory://").running(), TestApp(App(ship))):
+        with pytest.raises(AttributeError, match=PUBLISH_INSTEAD):
+            async with context:
+                getattr(ship, method)(1)
+
+
+async def test_other_missing_attributes_keep_their_text():
+    for owner, name in ((shipping(), "other"), (object(), "delay")):
+        with pytest.raises(AttributeError, match=f"has no attribute '{name}'$"):
+            async with App(broker="memory://").running():
+                getattr(owner, name)
+
+
+def test_a_handler_started_like_a_task_on_import(tmp_path, monkeypatch):
+    (tmp_path / "eager_shop.py").write_text("def ship(order): ...\nship.delay(1)\n")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(CommandError, match=PUBLISH_INSTEAD):
+        load_app("eager_shop:app")
+
+
+@pytest.mark.parametrize("taker", [TestApp, SyncTestApp, SyncApp, lifespan])
+def test_something_else_in_the_place_of_the_app(taker):
+    for given, kind in ((App, "the class App"), (shipping(), "function"), (FastAPI(), "FastAPI"), ("a://:pw@b", "str")):
+        with pytest.raises(TypeError, match=rf"^{taker.__name__}\(\) takes the streamfw App, not {kind}: ") as caught:
+            taker(given)
+        assert "pw" not in str(caught.value)
+    taker(Mock(spec=App))
+
+
+@pytest.mark.parametrize(
+    ("name", "remedy"),
+    [
+        ("send", "app.publish"),
+        ("subscribe", "@app.subscriber"),
+        ("every", "@every"),
+        ("add_middleware", "middleware="),
+        ("stop", "the end of `async with"),
+    ],
+)
+def test_a_method_that_the_app_lacks(name, remedy):
+    with pytest.raises(AttributeError, match=remedy):
+        getattr(App(), name)
+
+
+def test_running_without_async_with():
+    sender = App().running()
+    with pytest.raises(AttributeError, match="has not started it: write `async with"):
+        sender.publish("orders", 1)
+
+
+def test_a_handler_that_is_called():
+    call = shipping()(1)
+    call.close()
+    with pytest.raises(ExceptionGroup, match=r"ship\(..\) is called.*write App\(ship\)"):
+        App(call).build()
+
+
+async def test_a_class_or_a_generator_as_the_payload():
+    class Model(BaseModel): ...
+
+    class Struct(msgspec.Struct): ...
+
+    async with App(broker="memory://").running() as app:
+        for kind in (Model, Struct, dict):
+            with pytest.raises(Rejected, match="this is a class, so call it"):
+                await app.publish("orders", kind)
+        with pytest.raises(Rejected, match="publish_many"):
+            await app.publish("orders", (number for number in [1]))
+
+
+async def test_a_timedelta_to_advance():
+    async with TestApp(App()) as tb:
+        with pytest.raises(TypeError, match=r"advance.*total_seconds"):
+            await tb.advance(timedelta(hours=1))
