@@ -192,7 +192,7 @@ class PostgresPublisher:
                 if job.done.done():
                     continue
                 if cancelled or isinstance(error, BrokerClosed):
-                    kind = OutcomeUnknown if cancelled and job in group else Unavailable
+                    kind = OutcomeUnknown if job in group else Unavailable  # the server may still run the statement
                     job.done.set_result(_closed(job, kind))
                 else:
                     job.done.set_exception(error)
