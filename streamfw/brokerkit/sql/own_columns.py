@@ -173,7 +173,14 @@ def _plain(value: object, wanted: Wanted) -> object:
         return (EPOCH + value).time()  # MySQL has one type for both
     if isinstance(value, float) and not math.isfinite(value):
         return str(value)
-    if isinstance(value, str) and str not in wanted and (dict in wanted or list in wanted):
+    if isinstance(value, str) and _stands_for_json(value, wanted):
         with suppress(msgspec.DecodeError, RecursionError):
             return msgspec.json.decode(value, type=msgspec.Raw)
     return value
+
+
+def _stands_for_json(text: str, wanted: Wanted) -> bool:
+    """Return whether a field takes a text as the list or the object in it."""
+    if str in wanted:  # This may be the class of the elements, as in list[str].
+        return list in wanted and text.lstrip().startswith("[")
+    return dict in wanted or list in wanted
