@@ -9,9 +9,8 @@ Both use a connection of their own, because consuming from a damaged queue close
 from __future__ import annotations
 
 import asyncio
-import re
 import struct
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from typing import Final, Protocol
 from urllib.parse import quote
@@ -22,6 +21,7 @@ from aiormq.abc import DeliveredMessage
 
 from streamfw.brokerkit.keepalive import keep_alive
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw.util.printable import one_line
 from streamfw_rabbit.errors import AccessRefused, NotFound
 
 from .connecting import ConnectionOptions
@@ -29,11 +29,12 @@ from .supervisor import ConnectionSupervisor
 
 __all__ = ["IdleConsumers", "idle_consumers"]
 
-# Descriptors of AMQP 1.0, from its parts 2.7, 3.5 and 5.3.
+# Descriptors of AMQP 1.0, from its parts 2.7, 2.8, 3.5 and 5.3.
 _OPEN, _BEGIN, _ATTACH, _CLOSE, _SOURCE, _TARGET = 0x10, 0x11, 0x12, 0x18, 0x28, 0x29
-_MECHANISMS, _SASL_INIT, _OUTCOME = 0x40, 0x41, 0x44
+_ERROR, _MECHANISMS, _SASL_INIT, _OUTCOME = 0x1D, 0x40, 0x41, 0x44
 _NULL, _TRUE = b"\x40", b"\x41"
 _BINARY, _STRING, _SYMBOL = 0xB0, 0xB1, 0xB3
+_WIDTHS: Final = {0xA1: 1, 0xA3: 1, _STRING: 4, _SYMBOL: 4}  # the bytes in the length of each kind of text
 _FRAME_MAX: Final = 65_536
 # The server ignores a credit that is not encoded in 64 bits, and pamqp chooses the size by the value.
 _NO_CREDIT: Final = -(2**32)
@@ -165,9 +166,20 @@ class _Links:
 
 
 def _error(body: bytes) -> BrokerError:
-    said = b" ".join(re.findall(rb"[ -~]{8,}", body)).decode() or "the connection ended"
+    said = one_line(": ".join(_texts_of_error(body))) or "the connection ended"
     kind = NotFound if "amqp:not-found" in said else AccessRefused if "amqp:unauthorized" in said else BrokerUnavailable
     return kind(f"AMQP 1.0: {said}")
+
+
+def _texts_of_error(body: bytes) -> Iterator[str]:
+    """Yield the condition and the description of the error in a frame, if it has one."""
+    _, _, rest = body.partition(bytes((0, 0x53, _ERROR)))
+    rest = rest[3 if rest.startswith(b"\xc0") else 9 :]  # the size and the count of a list have one or four bytes
+    while rest and (width := _WIDTHS.get(rest[0])):
+        start = 1 + width
+        end = start + int.from_bytes(rest[1:start])
+        yield rest[start:end].decode(errors="replace")
+        rest = rest[end:]
 
 
 def _list(descriptor: int, *fields: bytes) -> bytes:
