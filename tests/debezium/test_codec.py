@@ -147,3 +147,36 @@ async def test_the_key_comes_from_the_message():
         await tb.settle()
         seen += [received.value for received in tb.received(one)]
     assert [(change.key, change.before) for change in seen] == [({"id": 0}, None)] * 6
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [({"replica_identity": "index"}, "'default' or 'full' is needed"), ({"columns": ["at"]}, "names with types")],
+)
+def test_wrong_options(options, text):
+    with pytest.raises(ValueError, match=text):
+        DebeziumEnvelope(**options)
+
+
+def test_other_json_is_no_event_except_as_bytes():
+    with pytest.raises(ValueError, match="no change of a row"):
+        DebeziumEnvelope().decoder(dict)(b"[1]")
+    assert DebeziumEnvelope().decoder(bytes)(b"[1]") == b"[1]"
+
+
+def test_a_large_unchanged_column_needs_a_default():
+    with pytest.raises(ValueError, match="column 'v' is large and unchanged, so the event lacks it"):
+        read("__debezium_unavailable_value", str)
+
+
+def test_the_old_row_of_a_delete_is_given_only_if_it_fits_its_type():
+    row = dataclasses.make_dataclass("Row", [("id", int), ("item", str), ("count", int)])
+    decode = DebeziumEnvelope().decoder(Change[row])
+    assert decode(event("d", before={"id": 1, "item": "tea", "count": 2})).before == row(1, "tea", 2)
+    partial = decode(event("d", before={"id": 1, "item": "tea", "count": None}))
+    assert (partial.before, partial.key) == (None, {"id": 1, "item": "tea"})
+
+
+def test_a_time_of_day_with_too_many_digits():
+    with pytest.raises(ValueError, match=r"is no time\(3\): correct its type"):
+        read(43_200_000_000, dt.time, v="time(3)")

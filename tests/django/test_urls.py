@@ -214,3 +214,35 @@ def test_tls_and_an_assumed_role_on_a_real_server(tmp_path, database15):
     assert "orders" in output
     owner = "select nspowner::regrole::text from pg_namespace where nspname = 'streamfw'"
     assert project.sql(owner) == [(database15.user,)]
+
+
+def test_rarer_options_and_those_that_a_broker_cannot_use(project):
+    sqlite, mysql = {"ENGINE": "django.db.backends.sqlite3"}, {**MYSQL, "HOST": "db"}
+    expected = [
+        (
+            {**POSTGRES, "HOST": "db", "OPTIONS": {"hostaddr": "10.0.0.7", "connect_timeout": 0}},
+            f"postgres://{LOGIN}10.0.0.7/shop",
+        ),
+        ({**POSTGRES, "OPTIONS": {"options": "-csearch_path=$user"}}, "shop?options=-csearch_path%3D%24user"),
+        ({**mysql, "OPTIONS": {"ssl_disabled": True}}, "db/shop?ssl_mode=disabled"),
+        ({**mysql, "OPTIONS": {"ssl_verify_identity": True}}, "db/shop?ssl_mode=verify_identity"),
+        ({**mysql, "USER": "", "PASSWORD": ""}, "mysql://carol@db/shop"),
+        ({**mysql, "OPTIONS": {"ssl": "on"}}, "a dict with the files 'ca', 'cert' and 'key' is needed"),
+        ({**mysql, "OPTIONS": {"read_default_file": "absent.cnf"}}, "'absent.cnf', which cannot be read as options"),
+        ({**sqlite, "NAME": "file:/a.db?mode=ro"}, "is read-only, and a broker writes"),
+        ({"ENGINE": "no.such.engine"}, "'no.such.engine', which Django cannot load"),
+    ]
+    project.settings(f"DATABASES |= {{str(place): one for place, one in enumerate({[one for one, _ in expected]})}}")
+    output = project.script(f"""
+        import os
+        from streamfw.integrations.django.urls import url_of
+
+        os.environ["LOGNAME"] = "carol"
+        for place in range({len(expected)}):
+            try:
+                print(url_of(f"django://{{place}}"))
+            except ValueError as error:
+                print(error)
+    """)
+    for line, (_, end) in zip(output.splitlines(), expected, strict=True):
+        assert line.endswith(end)

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 import msgspec
 import pytest
 from aiokafka import AIOKafkaProducer, TopicPartition
-from aiokafka.errors import KafkaError
+from aiokafka.errors import KafkaError, RequestTimedOutError
 
 from streamfw import App, Backoff, Batch, Publisher, subscriber
 from streamfw.broker import Subscription
@@ -515,3 +515,31 @@ async def test_a_batch_commits_behind_a_message_that_cannot_be_decoded(kafka, ru
         await all_committed(app, 5)
     assert handled == [1, 2]
     assert sorted(record.value for record in await read(kafka, f"{orders}.dead")) == [b"{", b"{{", b"{{{"]
+
+
+@pytest.mark.parametrize(("took_effect", "calls"), [(True, [0, 1]), (False, [0, 0, 1])])
+async def test_a_commit_without_an_answer_is_repeated_only_if_it_had_no_effect(
+    kafka: Kafka, monkeypatch: pytest.MonkeyPatch, took_effect: bool, calls: list[int]
+) -> None:
+    orders, receipts = new_name("orders"), new_name("receipts")
+    for name in orders, receipts:
+        await kafka.create_topic(name, partitions=1)
+    commit, handled = AIOKafkaProducer.commit_transaction, []
+
+    async def unanswered(producer: AIOKafkaProducer) -> None:
+        monkeypatch.undo()
+        if took_effect:
+            await commit(producer)
+        raise RequestTimedOutError
+
+    @subscriber(orders, transactional=True, publishes=receipts, backoff=Backoff(first=0.01))
+    async def handle(order: Order) -> Order:
+        handled.append(order.id)
+        return order
+
+    monkeypatch.setattr(AIOKafkaProducer, "commit_transaction", unanswered)
+    async with App(handle, broker=broker_of(kafka, session_timeout=45.0)).running() as app:
+        await app.publish_many(orders, [Order(0), Order(1)])
+        await all_committed(app, 2)
+    assert handled == calls
+    assert await seen(kafka, receipts) == [0, 1]

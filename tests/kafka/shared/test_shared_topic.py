@@ -10,7 +10,7 @@ import pytest
 from aiokafka import AIOKafkaProducer, TopicPartition
 from aiokafka.admin import AIOKafkaAdminClient
 
-from streamfw import App, DeadLetter, Retry, Shared, subscriber
+from streamfw import App, DeadLetter, Retry, Shared, discarding, subscriber
 from streamfw.broker import Subscription
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.features.shared.presence import Presence
@@ -280,3 +280,19 @@ async def test_an_unreadable_partition_stops_no_other(site, monkeypatch):
         monkeypatch.setattr(chunks.Chunks, "fetch", fetch)
         reader.log.forget()
         assert [one.attempt for one in first + await reader.receive(20, LONG, wait=LONG)] == [1] * 20
+
+
+async def test_a_group_is_created_and_purged_without_running(site):
+    @subscriber(Shared(Topic(site.name, start="latest"), store="db"), group="g")
+    async def work(number: int) -> None: ...
+
+    await site.send([1])
+    app = App(work, brokers=site.brokers)
+    assert [group.left_out for group in await app.create_groups()] == [None]
+    await site.send([2, 3])
+    assert (await discarding.purge(site.connection, app.build().subscribers[0].subscription)).count == 2
+    await site.send([4])
+    async with site.reader() as reader:
+        assert await take(reader, 1) == [4]
+        with pytest.raises(ValueError, match="has the partitions 0 to 0, and not 1"):
+            await reader.seek({1: 0})

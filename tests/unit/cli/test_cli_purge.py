@@ -3,6 +3,7 @@
 import asyncio
 import importlib
 import json
+import re
 import secrets
 from pathlib import Path
 
@@ -160,3 +161,52 @@ def test_an_outbox_needs_force(shop):
     assert "no group would ever get them" in shop.run("forget", "outbox.default", *shop.app, stdin="n\n")[1]
     out = shop.run("purge", "outbox.default", "--yes", "--force", *shop.app)[1]
     assert (out, shop.state(id)) == ("1 message discarded, 1 job cancelled.\n", "cancelled")
+
+
+def test_discard_asks_and_answers_in_json(shop):
+    shop = shop("shop")
+    id = shop.publish()
+    code, said, _ = shop.run("discard", "orders", id, *shop.app, stdin="n\n")
+    assert code == 1 and f"Discard message {id} at orders for group 'shop'?" in said and shop.waiting("shop") == [id]
+    code, said, _ = shop.run("discard", "orders", id, *shop.app, "--yes", "--json")
+    assert (code, json.loads(said)) == (0, {"count": 1, "claimed": 0, "jobs": 1, "notes": []})
+    assert shop.run("peek", "orders", *shop.app)[:2] == (0, "Nothing waits at orders.\n")
+
+
+def test_messages_of_a_worker_stay_and_are_counted(shop):
+    shop = shop("shop")
+
+    async def claim(app):
+        for _ in range(3):
+            await app.publish("orders", 1, message_id="twin")
+        source = await app.connection().open(Subscription("orders", "shop"))
+        await source.fetch(1, 1000)
+        discarded = await asyncio.to_thread(shop.run, "discard", "orders", "twin", *shop.app, "--yes")
+        purged = await asyncio.to_thread(shop.run, "purge", "orders", *shop.app, "--yes")
+        return discarded[1], purged[1]
+
+    discarded, purged = shop.do(claim)
+    assert discarded.startswith("2 messages discarded") and "Workers keep 1 message with the same id." in discarded
+    assert purged.startswith("0 messages discarded") and "Workers keep 1 message. To discard those too" in purged
+
+
+def test_a_dead_letter_needs_a_group(shop):
+    shop = shop()
+    id = shop.publish()
+    code, _, said = shop.run("discard", "orders", id, "--broker", shop.url, "--dead-letter")
+    assert code == 1 and "no group reads 'orders', so a dead letter could not be requeued" in " ".join(said.split())
+
+
+def test_what_remains_is_listed_until_it_is_purged(shop):
+    shop = shop("shop")
+    first, _ = shop.publish(), shop.publish(delay=600)
+    shop.run("discard", "orders", first, *shop.app, "--dead-letter")
+    assert "add --app MODULE:APP" in shop.run("status", "--remaining", "--broker", shop.url)[2]
+    code, said, _ = shop.run("status", "--remaining", *shop.app)
+    assert (
+        code == 1 and re.search(r"orders\W+shop\W+1 delayed", said) and re.search(r"orders\.dead.*1 dead letter", said)
+    )
+    shop.run("purge", "orders", *shop.app, "--yes")
+    shop.run("dlq", "purge", "orders.dead", *shop.app, "--all", "--yes")
+    code, said, _ = shop.run("status", "--remaining", *shop.app)
+    assert code == 0 and said.startswith("Nothing of shop_")

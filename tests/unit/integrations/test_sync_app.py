@@ -18,10 +18,11 @@ import pytest
 
 from streamfw import App, Message, Publisher, SyncPublisher, subscriber
 from streamfw.broker import Connection
-from streamfw.errors import BrokerUnavailable, NotRunning, PublishError
+from streamfw.errors import BrokerUnavailable, NotRunning, PublishError, Unsupported
 from streamfw.integrations.sync import SyncApp
 from streamfw.jobs import Jobs
 from streamfw.memory.broker import MemoryBroker
+from streamfw.message import Outgoing
 from tests.helpers import PATIENCE, eventually_blocking
 
 
@@ -349,3 +350,22 @@ def test_payloads_and_keys_are_read_in_the_callers_thread(door):
         events.jobs.result(events.publish("documents", 1), type(None), timeout=PATIENCE)
         eventually_blocking(lambda: len(seen) == 2)
     assert sorted(seen) == [(1, "key 1"), (2, "key 2")]
+
+
+def test_groups_pauses_and_prepared_messages() -> None:
+    seen: list[int] = []
+    events = made(seen)
+    assert [group.name for group in events.create_groups()] == ["orders"]
+    assert not events.app.health().ok, "creating groups does not start the app"
+    try:
+        events.pause("ship")
+        assert not any(events.forward([Outgoing(name="orders", body=b"1", message_id="m1")]))
+        assert [one.state for one in events.app.health().states.values()] == ["paused"] and not seen
+        events.resume("ship")
+        eventually_blocking(lambda: seen == [1])
+        with pytest.raises(Unsupported, match="cannot seek"):
+            events.seek("ship", "earliest")
+        with pytest.raises(NotRunning, match="keeps no records of jobs"):
+            events.jobs.get("m1")
+    finally:
+        events.close()

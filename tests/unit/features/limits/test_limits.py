@@ -214,3 +214,20 @@ def test_a_limit_needs_numbers(wrong: tuple[int, float]) -> None:
 def test_a_limit_that_could_not_be_kept_is_refused(wrong):
     with pytest.raises(ValueError, match=r"Limit\(count="):
         Limit(**{"count": 1, **wrong})
+
+
+@pytest.mark.parametrize("each_process", [True, False])
+async def test_a_used_rate_outlasts_a_flood_of_other_keys(each_process: bool) -> None:
+    """From 1,000 keys on, the unused ones are forgotten."""
+    begun: Counter[str | None] = Counter()
+
+    @subscriber("jobs", workers=50, limit=Limit(1, per=3600, by="key", each_process=each_process))
+    async def work(message: Message) -> None:
+        begun[message.key] += 1
+
+    async with App(work).running() as app:
+        await _send(app, 1, "first", *map(str, range(1100)))
+        await eventually(lambda: len(begun) == 1101)
+        await _send(app, 1, "first", "last")
+        await eventually(lambda: begun["last"])
+    assert begun["first"] == 1

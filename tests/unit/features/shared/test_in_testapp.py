@@ -1,6 +1,7 @@
 """Shared subscribers in `TestApp`, and their mistakes at build."""
 
 import re
+from datetime import UTC, datetime
 
 import pytest
 
@@ -96,3 +97,23 @@ def test_mistakes(source, options, said):
 
     with pytest.raises(ExceptionGroup, match=re.escape(said)):
         App(work, brokers=BROKERS).build()
+
+
+async def test_a_seek_to_either_end_or_a_time():
+    seen = []
+
+    @subscriber(Shared(Log("jobs")))
+    async def work(number: int) -> None:
+        seen.append(number)
+
+    async with TestApp(app := App(work)) as tb:
+        await tb.publish("jobs", 1)
+        await tb.advance(1)
+        for position, expected in ("latest", [1]), ("earliest", [1, 1]), (datetime(2000, 1, 1, tzinfo=UTC), [1, 1, 1]):
+            await app.seek(work, position)
+            await tb.advance(1)
+            assert seen == expected
+        with pytest.raises(ValueError, match="has only partition 0"):
+            await app.seek(work, {1: 0})
+        with pytest.raises(ValueError, match="without a time zone"):
+            await app.seek(work, datetime(2000, 1, 1))
