@@ -17,6 +17,7 @@ import msgspec
 
 from streamfw.errors.commits import refusal_behind
 from streamfw.errors.publishes import lacks_right, never_succeeds
+from streamfw.errors.task_methods import explain_task_method
 from streamfw.errors.tracebacks import place_of, summary_of, traceback_of
 from streamfw.errors.unawaited import ACCEPTED, LAZY, blame_for_missing_await, check_awaited, warn_of_lazy_result
 
@@ -279,6 +280,7 @@ class Policy:
             if type(result) in LAZY and self._handler is not None:
                 warn_of_lazy_result(result, self._handler)
             return ACK  # a value, for a reply or a unit test; `publishes=` has already used it
+        explain_task_method(result)
         if self._handler is not None:
             blame_for_missing_await(result, self._handler)
         outage = result.__cause__ if isinstance(result, Unavailable) else result

@@ -30,7 +30,7 @@ from streamfw.engine.assembly.built import AppDeclaration, Built
 from streamfw.engine.publishing.path import PublishPath
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.engine.publishing.replies import ReplyInbox
-from streamfw.errors import ConfigError, NotRunning, PublishError
+from streamfw.errors import ConfigError, NotRunning, PublishError, needs_test_app
 from streamfw.features.scheduling.scheduler import fire_now
 from streamfw.jobs.firings import keeper_of_firings, record_firing
 from streamfw.message import IfWaiting, Outgoing, Placed
@@ -297,7 +297,7 @@ class App:
         try:
             return self._build_with(settings, errors, {**self._brokers, **stand_ins})
         except ExceptionGroup as mistakes:
-            unserved = [one for one in mistakes.exceptions if "TestApp(" in str(one)]
+            unserved = [one for one in mistakes.exceptions if needs_test_app(one)]
             if not stand_ins or len(unserved) < len(mistakes.exceptions):
                 raise
         # Django's tests have replaced some brokers by memory. All mistakes concern handlers that need something which

@@ -99,6 +99,10 @@ class ConfigError(StreamError):
         self.path = path
 
 
+class NeedsTestApp(str):
+    """The text of a mistake that only a broker in memory has, and that an argument of a test app mends."""
+
+
 class BuildError(StreamError):
     """One mistake in the application, found by `App.build()` before anything ran.
 
@@ -108,6 +112,12 @@ class BuildError(StreamError):
     def __init__(self, where: str, message: str, location: str = "") -> None:
         super().__init__(f"{where}: {message}")
         self.where, self.location = where, location
+        self._needs_test_app = isinstance(message, NeedsTestApp)
+
+
+def needs_test_app(error: BaseException) -> bool:
+    """Return whether `error` is a `BuildError` whose text was given as `NeedsTestApp`."""
+    return isinstance(error, BuildError) and error._needs_test_app
 
 
 def located(error: BaseException) -> str:

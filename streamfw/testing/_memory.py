@@ -34,7 +34,7 @@ from streamfw.brokerkit.own_tables.routes import RoutesTables, TableRoutes
 from streamfw.contracts.logs import Removed
 from streamfw.contracts.store.journals import JournalStore
 from streamfw.contracts.store.transactions import CallerTransactions
-from streamfw.errors import LeaseLost, PublishError, Rejected, SettleError, Unsupported
+from streamfw.errors import LeaseLost, NeedsTestApp, PublishError, Rejected, SettleError, Unsupported
 from streamfw.features.shared.options import Shared
 from streamfw.features.shared.source import SharedSources
 from streamfw.memory.broker import MemoryBroker, MemoryConnection
@@ -126,7 +126,7 @@ class StandIn(CallerTransactions, RoutesTables, MemoryBroker):
             except (ValueError, Unsupported) as error:
                 yield str(error)
         if subscription.transactional and self.transaction is None:
-            yield (
+            yield NeedsTestApp(
                 "transactional=True: memory has no transactions; say what its handler gets, TestApp(app, "
                 "transaction=a function that gives an async context manager), or run on the app's own broker, live=True"
             )

@@ -8,7 +8,7 @@ from typing import Any
 
 from streamfw.codec import JsonCodec, encoding_mistake
 from streamfw.engine.publishing.replies import answering, replying
-from streamfw.errors import BuildError
+from streamfw.errors import BuildError, NeedsTestApp
 from streamfw.util.functions import location_of, place_of
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.lifespan import may_yield
@@ -129,8 +129,8 @@ def _state_mistakes(compiled: Compiled, state_type: Any) -> Iterator[str]:
         return
     for parameter, kind in compiled.states.items():
         type_name = getattr(kind, "__name__", repr(kind))
-        if parameter in compiled.pools and not may_yield(state_type, kind):
-            yield f"parameter {parameter!r}: memory has no pool: use TestApp(app, state={{Pool: a fake}})"
+        if parameter in compiled.pools and (state_type is None or not may_yield(state_type, kind)):
+            yield NeedsTestApp(f"parameter {parameter!r}: memory has no pool: use TestApp(app, state={{Pool: a fake}})")
         elif state_type is None:
             yield f"parameter {parameter!r} takes {type_name} from the lifespan, and the app has none"
         elif not may_yield(state_type, kind):

@@ -20,6 +20,7 @@ from streamfw.contracts.store.transactions import Transactions, UnitOfWork
 from streamfw.engine.runtime.plan import Sharing
 from streamfw.engine.runtime.repeats import undoing_failed_calls
 from streamfw.engine.runtime.transaction import in_transaction
+from streamfw.errors import NeedsTestApp
 from streamfw.inbox import Inbox
 from streamfw.orm.base import SESSION, Orm, beside_memory
 from streamfw.outcome import ACK, SETTLED
@@ -109,7 +110,9 @@ class TransactionUse:
                 "of SQLAlchemy, or uses Django with 'streamfw.integrations.django' in INSTALLED_APPS"
             )
         elif sessions and orm is None and not has_test_transaction(store):
-            yield f"memory has no database for its session: pass App(components=[Sessions(maker)]), {_IN_TESTS}"
+            yield NeedsTestApp(
+                f"memory has no database for its session: pass App(components=[Sessions(maker)]), {_IN_TESTS}"
+            )
         elif orm is not None and orm.driver == "psycopg" and find_spec("psycopg") is None:
             yield "a Session needs psycopg 3: pip install 'psycopg[binary]'"
         elif orm is not None and orm.driver == "pymysql" and find_spec("pymysql") is None:
@@ -126,7 +129,7 @@ class TransactionUse:
         takes_connection = compiled.uses_unit and not all(map(session_base, compiled.units.values()))
         if lacks_connection and takes_connection and d.transactional is not True:
             how = f"transactional={d.transactional!r}"
-            yield f"{how}: memory has no connection for its handler; say what it gets, {_IN_TESTS}"
+            yield NeedsTestApp(f"{how}: memory has no connection for its handler; say what it gets, {_IN_TESTS}")
         in_log = store.capabilities.settlement == "positional" and not store.offers(Transactions)
         for name, kind in compiled.units.items():
             if kind is None or kind in (object, Any) or getattr(kind, "_is_protocol", False):

@@ -35,6 +35,17 @@ async def test_a_handler_started_like_a_task(method):
                 getattr(ship, method)(1)
 
 
+async def test_a_handler_started_like_a_task_by_another_handler():
+    @subscriber("returns", attempts=1)
+    async def replace(order: int) -> None:
+        shipping().delay(order)
+
+    async with TestApp(App(replace)) as tb:
+        await tb.publish("returns", 1)
+        with pytest.raises(AttributeError, match=PUBLISH_INSTEAD):
+            await tb.settle()
+
+
 async def test_other_missing_attributes_keep_their_text():
     for owner, name in ((shipping(), "other"), (object(), "delay")):
         with pytest.raises(AttributeError, match=f"has no attribute '{name}'$"):

@@ -31,6 +31,7 @@ import msgspec
 
 from streamfw.codec import decoded, undecoded
 from streamfw.errors import NotRunning
+from streamfw.errors.task_methods import explain_task_method
 from streamfw.errors.unawaited import check_awaited
 from streamfw.observe.handler_records import label_records
 from streamfw.observe.logs import configure_logging, logs_json
@@ -246,6 +247,7 @@ def pickled_answer(result: object) -> bytes:
 
 def pickled_error(error: BaseException) -> bytes:
     """Return the error with its traceback as a note, or as text if it cannot be pickled and restored."""
+    explain_task_method(error)  # Pickling drops the object that lacks the attribute.
     if not isinstance(error, Outcome):
         error.add_note("in its process:\n" + "".join(traceback.format_exception(error)))
     try:
