@@ -14,6 +14,8 @@ from streamfw_postgres.publish.notifications import Wakes, channel_of
 from streamfw_postgres.sessions import turns
 from tests import helpers
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 eventually = partial(helpers.eventually, deadline=40)  # before the poll
 SLOW, COMPUTES = -1, -2
 WAITING = (
@@ -264,7 +266,7 @@ async def test_the_next_takes_over_from_one_that_drains(service):
     first, second = await service.start(2, "q", q={"workers": 2})
     await service.send(SLOW)
     (draining,) = (one for one in (first, second) if one.seen)
-    pump = draining.sources[0].pump
+    (pump,) = helpers.pumps_of(draining.app)
     drain = asyncio.create_task(pump.drain(asyncio.get_running_loop().time() + 60))
     await eventually(lambda: pump.state == "draining")
     await service.send(1)
