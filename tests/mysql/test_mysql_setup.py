@@ -1,13 +1,18 @@
 """``streamfw mysql migrate``, and what a program meets before and after it."""
 
 import asyncio
+import enum
 
+import pymysql
 import pytest
 from sqlalchemy import text
 from sqlalchemy.orm import Session
 
 from streamfw import App, subscriber
+from streamfw.errors import StreamError
+from streamfw.integrations.sync import SyncApp
 from streamfw_mysql import MySqlBroker
+from streamfw_mysql.dialect import literal
 from tests.helpers import eventually
 from tests.unit.kept_broker import runner
 
@@ -44,3 +49,22 @@ async def test_a_blocking_handler_gets_a_session_of_the_broker(mysql, url):
 def test_a_certificate_needs_its_key():
     with pytest.raises(ValueError, match="our certificate and its key come together"):
         MySqlBroker("mysql://ann@127.0.0.1:1/shop", cert="client.pem")
+
+
+async def test_a_callers_transaction_in_a_database_without_the_tables(mysql, url):
+    login = {"host": mysql.host, "port": mysql.port, "user": mysql.user, "password": mysql.password}
+    with pymysql.connect(**login, database=mysql.database) as connection:
+        events = SyncApp(App(broker=MySqlBroker(url, auto_migrate=False)))
+        connection.begin()
+        with pytest.raises(StreamError, match="lacks our tables: run `streamfw mysql migrate`"):
+            await asyncio.to_thread(events.publish, "orders", 1, using=connection)
+
+
+def test_subclasses_of_plain_values_are_written_as_their_values(mysql):
+    class Size(enum.IntEnum):
+        LARGE = 3
+
+    class Colour(str, enum.Enum):  # noqa: UP042 - its str() is not its value
+        RED = "r'ed"
+
+    assert list(mysql.sql(f"select {literal(Size.LARGE)}, {literal(Colour.RED)}")[0]) == [3, "r'ed"]

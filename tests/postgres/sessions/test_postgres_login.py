@@ -1,12 +1,14 @@
 """TLS, channel binding and changing secrets, judged by a server that accepts only TLS."""
 
 import asyncio
+import os
 import secrets
 import shutil
 import socket
 import ssl
 import struct
 from contextlib import asynccontextmanager
+from unittest import mock
 
 import asyncpg
 import pytest
@@ -254,3 +256,17 @@ async def test_a_configured_app_outlives_its_password(role, tmp_path, monkeypatc
             await eventually(lambda number=number: number in seen, 60)
             if number == 1:
                 await rotate("second")
+
+
+@pytest.mark.parametrize(
+    ("variables", "query", "text"),
+    [
+        ({"PGCHANNELBINDING": "yes"}, "", "channel_binding='yes': write one of"),
+        ({"PGSSLROOTCERT": "system"}, "sslmode=disable", "sslrootcert=system needs TLS"),
+        ({"PGSSLMINPROTOCOLVERSION": "1.2"}, "sslrootcert=system", "write TLSv1.2 or TLSv1.3"),
+        ({}, "sslmode=require&keepalives_count=1000", "keepalives_count=1000: the system refuses it"),
+    ],
+)
+async def test_a_wrong_option_of_libpq_is_no_outage(role, variables, query, text):
+    with mock.patch.dict(os.environ, variables), pytest.raises(BrokerRefused, match=text):
+        await encrypted(role.url(query))

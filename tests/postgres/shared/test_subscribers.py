@@ -2,6 +2,7 @@
 
 import asyncio
 
+import msgspec
 import pytest
 
 from streamfw import App, Message, Shared, discarding
@@ -121,3 +122,25 @@ async def test_a_purge_takes_delayed_messages_only_from_the_only_group(site, oth
     removed = await discarding.purge(site.connection, Subscription("jobs", "g"))
     assert removed.count == (1 if others else 2)
     assert any("delayed messages stay" in note for note in removed.notes) == others
+
+
+async def test_a_group_at_its_limit_of_leases_says_so(site):
+    app, go_on, begun = app_of(site), asyncio.Event(), []
+
+    @app.subscriber(Shared(Log("jobs")), workers=4)
+    async def work(message: Message) -> None:
+        begun.append(message.body)
+        await go_on.wait()
+
+    await site.reader("another")
+    await site.send("a", "b", "c")
+    async with app.running():
+        (source,) = app.connection().shared_sources
+        await eventually(lambda: len(begun) == 3)
+        backlog = source.reader.replica.machine.backlog
+        backlog.limits = msgspec.structs.replace(backlog.limits, leased=3)
+        health = source.health()
+        assert not await source.due_messages()
+        go_on.set()
+        await eventually(lambda: source.health().state != "limited")
+    assert (health.ok, health.state, health.detail) == (True, "limited", "the group has reached its limit leased=3")

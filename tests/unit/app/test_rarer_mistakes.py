@@ -1,5 +1,6 @@
 """Mistakes in declarations and calls. Each error names the mistake, and most name the mend."""
 
+import asyncio
 import re
 
 import pytest
@@ -10,6 +11,7 @@ from streamfw import App, Limit, Shared, SharedCommit, subscriber
 from streamfw.codec import RawCodec
 from streamfw.errors import NotRunning, Unsupported
 from streamfw.jobs import Jobs
+from streamfw.jobs.listing import list_jobs
 from streamfw.orm.sqlalchemy import Sessions
 from streamfw.outbox import Outbox, Tracked
 from streamfw.unit_of_work import after_commit
@@ -140,3 +142,42 @@ async def test_of_calls():
             await app.publish_unique("orders", 1, "k", if_waiting="ignore")
         with pytest.raises(TypeError, match="keep no input and no history"):
             await jobs.details("m1")
+
+
+async def test_of_a_list_of_jobs():
+    async with App(components=[Jobs("orders")]).running() as app:
+        with pytest.raises(ValueError, match="a job has no state 'finished': the states are"):
+            await list_jobs(app.connection(), state="finished")
+        with pytest.raises(ValueError, match=r"a page has 1 to \d+ jobs, not 0"):
+            await list_jobs(app.connection(), limit=0)
+
+
+async def test_two_requests_with_one_correlation_id():
+    begun = asyncio.Event()
+
+    @subscriber("prices")
+    async def price(item: str) -> int:
+        begun.set()
+        await asyncio.Event().wait()
+
+    async with App(price, drain_timeout=0).running() as app:
+        first = asyncio.create_task(app.request("prices", "tea", int, correlation_id="c1", timeout=600))
+        await begun.wait()
+        with pytest.raises(ValueError, match="a request with it is in flight"):
+            await app.request("prices", "milk", int, correlation_id="c1")
+        first.cancel()
+        await asyncio.wait([first])
+
+
+@pytest.mark.parametrize(
+    ("variables", "text"),
+    [
+        ({"PASSWORD": "sesame", "PASSWORD_FUNCTION": "os:getcwd"}, "is given together with password; keep one of them"),
+        ({"URL": "postgres://127.0.0.1:1/none?form=locks"}, "form='locks'"),
+    ],
+)
+def test_of_a_broker_in_the_environment(monkeypatch, variables, text):
+    for name, value in ({"URL": POSTGRES} | variables).items():
+        monkeypatch.setenv(f"STREAMFW_BROKERS__DEFAULT__{name}", value)
+    found = mistakes("orders")
+    assert text in found and "sesame" not in found

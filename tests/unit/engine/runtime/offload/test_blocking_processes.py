@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import signal
 import subprocess
@@ -403,3 +404,21 @@ async def test_a_child_whose_socket_somebody_else_holds_is_found_dead(tmp_path: 
                 os.kill(fork, signal.SIGKILL)
             except ProcessLookupError:
                 pass
+
+
+async def test_a_child_that_cannot_be_replaced_at_once_is_replaced_later(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    done = Finished()
+
+    def without_memory(*args: object, **options: object) -> None:
+        monkeypatch.undo()
+        raise OSError(errno.ENOMEM, "Cannot allocate memory")
+
+    async with App(handlers.variables, done.handler).running() as app:
+        monkeypatch.setattr(subprocess, "Popen", without_memory)
+        for child in list(pool(app)._children):
+            child.process.kill()
+        await eventually(lambda: "cannot be started, trying again: [Errno 12]" in caplog.text)
+        await app.publish("variables", Order(0))
+        await eventually(lambda: done.got)
