@@ -24,6 +24,5 @@ def test_under_djangos_runner(make_project: Callable[[str], Project], kind: str)
     assert "\nOK\n" in output and "Ran 0 tests" not in output, output
 
 
-@pytest.mark.soak
 def test_under_pytest_django(project: Project) -> None:
     assert "3 passed" in with_cases(project).pytest("shop/of_pytest.py", "-W", "error", "-p", "no:asyncio")

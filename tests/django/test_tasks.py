@@ -70,7 +70,6 @@ def test_blocking_tests_run_tasks_and_leave_the_database_alone(project: Project)
     assert not (project.path / "db.sqlite3").exists()
 
 
-@pytest.mark.soak
 def test_settings_and_their_mistakes(project: Project) -> None:
     with_tasks(project).pytest("-p", "no:django", "-p", "no:streamfw", "--tb=short", "settings_cases.py")
 

@@ -595,7 +595,6 @@ async def test_a_server_that_does_not_start_tells_why_and_the_next_may_do_better
         assert await fetch(facts, "select 1") == 1
 
 
-@pytest.mark.soak  # a rare state, with several processes
 @pytest.mark.usefixtures("used_before")
 async def test_a_server_that_nobody_sees_start_or_stop_is_told_about_and_left_alone(home: Path) -> None:
     async with embedded(home):

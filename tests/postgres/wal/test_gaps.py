@@ -230,7 +230,6 @@ async def test_changes_that_wait_for_a_standby_are_a_stall(way, command, monkeyp
             await eventually(lambda: len(shop.seen) == 2000 and is_well(app), 60)
 
 
-@pytest.mark.soak
 async def test_the_slot_that_log_host_leaves_behind_is_named(command, caplog):
     async with pair() as servers:
         await servers.configure()
@@ -326,7 +325,7 @@ async def test_a_table_is_added_in_the_first_start_after_an_upgrade():
         assert await Shop(servers.url).gaps() == []
 
 
-@pytest.mark.soak
+@pytest.mark.soak_for(new_timeline=False)
 @pytest.mark.parametrize("new_timeline", [True, False])
 async def test_a_standby_that_is_ahead_of_its_restored_primary(new_timeline):
     async with pair() as servers:
@@ -351,7 +350,7 @@ async def test_a_standby_that_is_ahead_of_its_restored_primary(new_timeline):
             await eventually(lambda: complains(app), 60)
 
 
-@pytest.mark.soak
+@pytest.mark.soak_for(setup=["recipe", "log_host, running"])
 @pytest.mark.parametrize("setup", ["recipe", "log_host", "log_host, running"])
 async def test_a_restore_after_a_harmless_failover_is_a_gap(setup):
     async with pair() as servers:

@@ -10,11 +10,11 @@ from .mirrors import newest
 from .test_gaps import Shop, is_well, shows_gap
 from .test_gaps import command as command
 
-pytestmark = pytest.mark.soak
 SLOTS = "select array(select slot_name from pg_replication_slots where database = current_database() order by 1)"
 WITH_GAP = "select array(select slot from streamfw.slot_record where gaps <> '{}' order by 1)"
 
 
+@pytest.mark.soak_for(ending=["-shop", "_with_such_a_long_name_that_its_slots_are_cut_off"])
 @newest
 @pytest.mark.parametrize("ending", ["", "-shop", "_with_such_a_long_name_that_its_slots_are_cut_off"])
 async def test_accepting_includes_the_other_shards_and_no_other_slot(server, sql, command, ending):
@@ -29,6 +29,7 @@ async def test_accepting_includes_the_other_shards_and_no_other_slot(server, sql
     assert await sql.fetchval(WITH_GAP) == [theirs]
 
 
+@pytest.mark.soak
 @newest
 async def test_subscribers_whose_slots_look_alike_keep_their_gaps(server, sql, command):
     shop, other = (Shop(server.dsn, f"{server.database}{mark}shop") for mark in "-.")

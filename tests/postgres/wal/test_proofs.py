@@ -71,7 +71,6 @@ async def test_a_restore_under_a_running_reader(own_postgres, caplog):
     admin.close()
 
 
-@pytest.mark.soak
 async def test_another_cluster_under_the_same_address(own_postgres, services_directory, caplog):
     """It has a slot of the same name, and has written past our position. Then it crashes, which misses nothing."""
     follower, admin = Follower(own_postgres.facts), Admin(own_postgres.facts)

@@ -137,7 +137,6 @@ async def test_the_recipe_keeps_the_existing_slots_of_wal_and_an_outbox(
         assert shop.rows == shop.messages == {1, 2, 4}
 
 
-@pytest.mark.soak
 async def test_the_primary_alone_shows_what_a_standby_lacks(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -201,7 +200,6 @@ async def test_an_outbox_refuses_messages_without_its_slot_on_the_standby(
         await refused(shop.worker(tables=False), "a vacuum on the primary has removed rows")
 
 
-@pytest.mark.soak
 async def test_a_log_host_that_is_no_standby_of_the_url() -> None:
     async with pair() as servers, pair() as others:
         await servers.configure()
@@ -316,7 +314,6 @@ async def test_the_command_before_an_upgrade_passes_other_writes_and_no_change()
         await servers.upgrade()
 
 
-@pytest.mark.soak
 async def test_the_command_after_an_upgrade_publishes_generated_columns(caplog: pytest.LogCaptureFixture) -> None:
     async with pair(BEFORE_UPGRADE, settings={"autovacuum": "off"}) as servers:
         primary, shop = servers.primary, Shop(servers.primary.facts.dsn)
