@@ -34,11 +34,20 @@ from streamfw.change import Change
 from . import pydantic_bodies
 from .type_hints import without_none
 
-__all__ = ["ANY", "RowType", "Wanted", "decimal_of", "json_value", "number_value"]
+__all__ = ["ANY", "RowType", "Wanted", "decimal_of", "json_value", "number_value", "takes_text"]
 
 Wanted: TypeAlias = frozenset[type]
 """The classes that a field and its elements may have. `list` stands for any sequence, and `dict` for any object."""
 ANY: Final[Wanted] = frozenset()
+
+
+class _TextOrList(frozenset[type]):
+    """The classes of a field such as ``str | list[str]``. They equal those of ``list[str]``, which takes no text."""
+
+
+def takes_text(wanted: Wanted) -> bool:
+    """Return whether the field itself may be a `str`, and not only its elements."""
+    return str in wanted and (list not in wanted or isinstance(wanted, _TextOrList))
 
 
 class _Field(NamedTuple):
@@ -128,9 +137,12 @@ def _has_fields(kind: Any) -> bool:
 def _classes(annotation: Any, depth: int = 0) -> Wanted:
     bare = _bare(annotation)
     kind = get_origin(bare) or bare
-    # An alias may contain itself.
-    inner = ANY.union(*(_classes(one, depth + 1) for one in get_args(bare))) if depth < 8 else ANY
+    members = get_args(bare) if depth < 8 else ()  # An alias may contain itself.
+    parts = [_classes(one, depth + 1) for one in members]
+    inner = ANY.union(*parts)
     if kind in (Union, types.UnionType):
+        if list in inner and any(map(takes_text, parts)):
+            return _TextOrList(inner)
         return inner
     if not isinstance(kind, type) or kind in (Any, object, types.NoneType, msgspec.UnsetType):
         return ANY

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from streamfw.codec.row_types import Wanted, decimal_of, json_value, number_value
+from streamfw.codec.row_types import Wanted, decimal_of, json_value, number_value, takes_text
 
 from .columns import Kind
 
@@ -116,7 +116,7 @@ class ColumnReader:
 
     def _text(self, value: str, kind: Kind | None, wanted: Wanted) -> Any:
         name, digits = kind or ("", None)
-        if name == "json" or (str not in wanted and (dict in wanted or list in wanted)):
+        if name == "json" or ((dict in wanted or list in wanted) and not takes_text(wanted)):
             return json_value(value, wanted)
         if bytes in wanted:
             if name not in ("hex", "bytea") and _HEX(value):

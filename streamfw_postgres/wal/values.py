@@ -18,7 +18,7 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from streamfw.codec.row_types import Wanted, decimal_of, json_value, number_value
+from streamfw.codec.row_types import Wanted, decimal_of, json_value, number_value, takes_text
 
 __all__ = [
     "SESSION",
@@ -84,13 +84,15 @@ class ColumnType(msgspec.Struct, frozen=True):
             return partial(_array, self.element.converter(wanted - {list}), self.delimiter)
         if self is _JSON:
             return lambda raw: json_value(raw, wanted)
+        if self is TEXT and wanted & {dict, list} and not takes_text(wanted):
+            return _structure
         if str in wanted or not wanted:
             return self.plain
         if self.python in wanted:
             return self.exact
         if self.python is Decimal:
             return lambda raw: number_value(str(self.exact(raw)), wanted)
-        return _structure if self is TEXT and wanted & {dict, list} else self.plain
+        return self.plain
 
 
 def text_json(raw: bytes) -> bytes:

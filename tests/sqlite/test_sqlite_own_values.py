@@ -20,13 +20,13 @@ async def test_columns_become_the_types_of_the_handler(file):
     file.script(f"""
         create table job (id integer primary key, until text, owner blob, raw blob, tags text, note text,
             score real);
-        insert into job values (1, null, x'{owner.hex}', 'text in a blob', '["a", "b"]', '12', 9e999)""")
+        insert into job values (1, null, x'{owner.hex}', 'text in a blob', '["a", "b"]', '[12]', 9e999)""")
 
     class Job(msgspec.Struct):
         owner: UUID
         raw: bytes
         tags: list[str]
-        note: str | list[str]
+        note: str | list[str] | None
         score: float
 
     app, seen = App(broker=file.broker()), []
@@ -37,7 +37,7 @@ async def test_columns_become_the_types_of_the_handler(file):
 
     async with app.running():
         await eventually(lambda: seen)
-    assert seen == [Job(owner, b"text in a blob", ["a", "b"], "12", float("inf"))]
+    assert seen == [Job(owner, b"text in a blob", ["a", "b"], "[12]", float("inf"))]
 
 
 async def test_a_text_that_is_no_time_makes_a_dead_letter_and_holds_up_nothing(file):

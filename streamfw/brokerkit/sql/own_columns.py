@@ -18,7 +18,7 @@ import msgspec
 from streamfw.brokerkit.own_tables.facts import ColumnFacts
 from streamfw.brokerkit.own_tables.filling import Time, Value
 from streamfw.brokerkit.own_tables.publishing import without_years
-from streamfw.codec.row_types import Wanted, json_value
+from streamfw.codec.row_types import Wanted, json_value, takes_text
 
 from .database import SECOND
 from .layout import Column
@@ -173,14 +173,7 @@ def _plain(value: object, wanted: Wanted) -> object:
         return (EPOCH + value).time()  # MySQL has one type for both
     if isinstance(value, float) and not math.isfinite(value):
         return str(value)
-    if isinstance(value, str) and _stands_for_json(value, wanted):
+    if isinstance(value, str) and (dict in wanted or list in wanted) and not takes_text(wanted):
         with suppress(msgspec.DecodeError, RecursionError):
             return msgspec.json.decode(value, type=msgspec.Raw)
     return value
-
-
-def _stands_for_json(text: str, wanted: Wanted) -> bool:
-    """Return whether a field takes a text as the list or the object in it."""
-    if str in wanted:  # This may be the class of the elements, as in list[str].
-        return list in wanted and text.lstrip().startswith("[")
-    return dict in wanted or list in wanted

@@ -1,0 +1,35 @@
+"""Each source of rows reads JSON in a text column alike: as a list or an object, unless the field takes a text."""
+
+import msgspec
+import pytest
+
+from streamfw.brokerkit.sql.own_columns import queried_value
+from streamfw.codec.row_types import RowType
+from streamfw_postgres.wal.values import TEXT
+from tests.debezium.test_codec import read as from_debezium
+
+
+def from_the_log(text, hint):
+    return TEXT.converter(RowType(dict[str, hint]).wanted("v"))(text.encode())
+
+
+def from_an_own_table(text, hint):
+    value = queried_value(text, RowType(dict[str, hint]).wanted("v"))
+    return msgspec.json.decode(msgspec.json.encode(value))
+
+
+@pytest.mark.parametrize("read", [from_debezium, from_the_log, from_an_own_table])
+@pytest.mark.parametrize(
+    ("text", "hint", "expected"),
+    [
+        ("[1]", list[int], [1]),
+        ('["a"]', list[str], ["a"]),
+        ('["a", null]', list[str | None] | None, ["a", None]),
+        ('{"a": "b"}', dict[str, str], {"a": "b"}),
+        ("[1]", str, "[1]"),
+        ("[1]", str | list[str] | None, "[1]"),
+        ("{}", str | dict, "{}"),
+    ],
+)
+def test_the_field_decides(read, text, hint, expected):
+    assert read(text, hint) == expected
