@@ -23,7 +23,13 @@ from tests.services import redis as redis_services
 from tests.services._homes import keep_files_in_memory
 from tests.services.array_types import remembering_array_types
 
-pytest_plugins = ["tests.frozen", "tests.leaked_connections", "tests.selection", "tests.stalls"]
+pytest_plugins = [
+    "tests.first_collector",
+    "tests.frozen",
+    "tests.leaked_connections",
+    "tests.selection",
+    "tests.stalls",
+]
 
 keep_files_in_memory()
 
