@@ -92,6 +92,22 @@ class OwnKafka:
 
 # ---------------------------------------------------------------------- for a test run
 
+_HOUR = "3600000"
+_SHARED = {
+    "broker.session.timeout.ms": "120000",  # on a busy machine it would fence itself
+    "log.index.size.max.bytes": str(64 << 10),
+    # This server is idle for most of a run, with thousands of partitions. It is never restarted and has no followers.
+    "broker.heartbeat.interval.ms": "5000",
+    "metadata.max.idle.interval.ms": "0",
+    "num.network.threads": "1",
+    "num.io.threads": "2",
+    "log.cleaner.backoff.ms": "1500",
+    "log.flush.offset.checkpoint.interval.ms": _HOUR,
+    "log.flush.start.offset.checkpoint.interval.ms": _HOUR,
+    "replica.high.watermark.checkpoint.interval.ms": _HOUR,
+    "replica.lag.time.max.ms": _HOUR,
+}
+
 
 @contextmanager
 def _running(cluster: Cluster) -> Iterator[Cluster]:
@@ -105,11 +121,7 @@ def _running(cluster: Cluster) -> Iterator[Cluster]:
 @contextmanager
 def shared(kind: Kind, directory: Path) -> Iterator[Kafka]:
     """Use the one server of this kind that all workers of the run share."""
-    settings = {
-        "broker.session.timeout.ms": "60000",  # on a busy machine it would fence itself
-        "log.index.size.max.bytes": str(64 << 10),
-    }
-    with _running(Cluster(kind, directory / kind.name, settings=settings)) as cluster:
+    with _running(Cluster(kind, directory / kind.name, settings=_SHARED)) as cluster:
         yield cluster.facts()
 
 

@@ -38,6 +38,7 @@ from streamfw_postgres.embedded.steps import EmbeddedError, Steps
 
 from ._certificates import make_certificates
 from ._homes import Service, fail, free_port, register, remembered, run_directory, running
+from ._postgres_clusters import PASSWORD, new_cluster
 
 __all__ = [
     "NEWEST",
@@ -202,6 +203,7 @@ class _Service(Service):
         self.kind = kind
         self.settings = {**_SETTINGS, **({} if fsync else _WITHOUT_FSYNC), **(settings or {})}
         self._fsync = fsync
+        self._is_shared = home.name == kind.name
         self._server: PostgresServer | None = None
 
     @property
@@ -214,6 +216,10 @@ class _Service(Service):
         if self._follows is not None:
             (self.home / "password").write_text(self._follows.facts.password)
             self._follows.back_up(self.home / "data", for_standby=True)
+        elif not (self._is_shared or self._fsync or (self.home / "data").exists()):
+            remembered(self.home / "password", lambda: PASSWORD)
+            account = plain_account()
+            yield from new_cluster(self.kind.binaries(account), account, self.home / "data")
         for last in (False, False, True):
             self.configure()
             try:
@@ -235,7 +241,7 @@ class _Service(Service):
             self.kind.binaries(account),
             self.home,
             account=account,
-            password=cheap_verifier(password) if self.home.name == self.kind.name else password,
+            password=cheap_verifier(password) if self._is_shared else password,
             port=int(remembered(self.home / "port", lambda: str(free_port()))),
             listen="127.0.0.1",
             settings=settings,
@@ -398,7 +404,14 @@ register("postgres", lambda home: _Service(NEWEST, home))
 @contextmanager
 def shared(kind: Kind, directory: Path) -> Iterator[Postgres]:
     """Use the one server of this kind that all workers of the run share."""
-    settings = {"max_wal_senders": "60", "max_replication_slots": "60", "max_connections": "400"}
+    settings = {
+        "max_wal_senders": "60",
+        "max_replication_slots": "60",
+        "max_connections": "400",
+        "autovacuum": "off",  # it would analyse the catalogs of databases that are about to be dropped
+    }
+    if kind is NEWEST:
+        settings["io_method"] = "sync"  # a page in memory is read faster than a worker is woken for it
     with running(_Service(kind, directory / kind.name, settings=settings)) as service:
         yield service.facts()
 

@@ -124,6 +124,8 @@ def shared(directory: Path) -> Iterator[Rabbit]:
         yield there
         return
     with _running(RabbitService(directory / "rabbit")) as service:
+        # Two schedulers spend a fifth of their time on waking each other.
+        service.facts().evaluate("erlang:system_flag(schedulers_online, 1)")
         yield service.facts()
 
 
