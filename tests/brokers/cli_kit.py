@@ -10,7 +10,7 @@ from typing import TypeAlias
 import pytest
 from typer.testing import CliRunner
 
-from streamfw.cli.program import program
+from streamfw.cli.commands import make_program
 
 __all__ = ["Run", "commands_on"]
 
@@ -27,7 +27,7 @@ def commands_on(url: str, directory: Path, monkeypatch: pytest.MonkeyPatch, *, c
     runner = CliRunner()
 
     def run(*arguments: str) -> tuple[int, str, str]:
-        result = runner.invoke(program, list(arguments), catch_exceptions=False)
+        result = runner.invoke(make_program(arguments[0]), list(arguments), catch_exceptions=False)
         assert not secret or secret not in result.output
         return result.exit_code, result.stdout, result.stderr
 

@@ -15,7 +15,7 @@ import pytest
 from typer.testing import CliRunner
 
 from streamfw.broker import Broker, Connection
-from streamfw.cli.program import program
+from streamfw.cli.commands import make_program
 from streamfw.config import brokers as config
 from streamfw.errors import BrokerUnavailable
 from streamfw.memory.broker import MemoryBroker
@@ -66,7 +66,7 @@ def runner() -> Run:
     cli = CliRunner()
 
     def run(*arguments: str, stdin: bytes | str = b"") -> tuple[int, str, str]:
-        result = cli.invoke(program, list(arguments), catch_exceptions=False, input=stdin)
+        result = cli.invoke(make_program(arguments[0]), list(arguments), catch_exceptions=False, input=stdin)
         assert "hidden" not in result.output
         return result.exit_code, result.stdout, result.stderr
 

@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 
 from streamfw import __version__
 from streamfw.broker import Broker, Capabilities, Connection
-from streamfw.cli.program import program
+from streamfw.cli.commands import make_program
 from streamfw.config import brokers as config
 from streamfw.observe.guarantees import guarantees
 
@@ -97,7 +97,7 @@ def run() -> Run:
     runner = CliRunner()
 
     def run(*arguments: str) -> tuple[int, str, str]:
-        result = runner.invoke(program, list(arguments), catch_exceptions=False)
+        result = runner.invoke(make_program(arguments[0]), list(arguments), catch_exceptions=False)
         return result.exit_code, result.stdout, result.stderr
 
     return run
