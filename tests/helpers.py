@@ -43,8 +43,7 @@ async def eventually(condition: Callable[[], object], deadline: float = PATIENCE
             return result
         if waited >= deadline:
             raise AssertionError(_failure(condition, deadline, message, result))
-        # Asking a server takes CPU time from the work that we wait for.
-        await asyncio.sleep(min(_POLL + waited / 20, _SLOW_POLL) if inspect.isawaitable(value) else _POLL)
+        await asyncio.sleep(_pause_after(waited) if inspect.isawaitable(value) else _POLL)
 
 
 async def worked_off(left: Callable[[], Awaitable[int] | int], message: str = "", patience: float = PATIENCE) -> None:
@@ -64,14 +63,20 @@ async def worked_off(left: Callable[[], Awaitable[int] | int], message: str = ""
 
 def eventually_blocking(condition: Callable[[], T], deadline: float = PATIENCE, message: str = "") -> T:
     """The same for a test without an event loop."""
-    end = time.monotonic() + deadline
+    began = time.monotonic()
     while True:
         result = condition()
         if result:
             return result
-        if time.monotonic() > end:
+        waited = time.monotonic() - began
+        if waited > deadline:
             raise AssertionError(_failure(condition, deadline, message, result))
-        time.sleep(_POLL)
+        time.sleep(_pause_after(waited))
+
+
+def _pause_after(waited: float) -> float:
+    """Asking another process takes CPU time from the work that we wait for, so a long wait asks less often."""
+    return min(_POLL + waited / 20, _SLOW_POLL)
 
 
 def _failure(condition: Callable[[], object], deadline: float, message: str, last: object) -> str:

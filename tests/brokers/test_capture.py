@@ -29,6 +29,8 @@ from tests.kafka.kafka_kit import new_name, read
 from tests.services.kafka import Kafka
 from tests.services.postgres import Postgres, free_port
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 
 class Order(msgspec.Struct):
     id: int

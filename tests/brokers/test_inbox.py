@@ -42,7 +42,7 @@ async def sql(database):
 
 
 @pytest.fixture(params=["postgres", "memory"])
-def store(request):
+def store(request, migrated):
     return MemoryBroker() if request.param == "memory" else on(request.getfixturevalue("database"))
 
 

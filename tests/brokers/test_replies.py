@@ -24,7 +24,7 @@ class Query(msgspec.Struct):
 
 
 @pytest.fixture(params=["memory", "postgres"])
-async def broker(request: pytest.FixtureRequest) -> AsyncIterator[Broker]:
+async def broker(request: pytest.FixtureRequest, migrated: None) -> AsyncIterator[Broker]:
     if request.param == "memory":
         yield MemoryBroker()
     else:

@@ -15,6 +15,8 @@ from streamfw_postgres.rates.store import PostgresRates
 from streamfw_sqlite import SqliteBroker
 from tests.helpers import eventually, pumps_of
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 
 @pytest.fixture
 def on_postgres(database):

@@ -33,7 +33,7 @@ def share(monkeypatch, broker_type, source_of):
 
 @pytest.fixture(scope="module")
 def common(databases):
-    database = databases.create()
+    database = databases.create(migrated=True)
     yield database
     databases.drop(database)
 

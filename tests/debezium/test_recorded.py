@@ -22,6 +22,8 @@ from tests.debezium.writes import BEFORE, LARGE, TABLES, column
 from tests.helpers import eventually
 from tests.postgres.wal.kit import app_of
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 
 class WithTombstones(MemoryBroker):
     capabilities = msgspec.structs.replace(MemoryBroker.capabilities, tombstones=True)

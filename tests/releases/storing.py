@@ -1,6 +1,7 @@
 """Programs that a release runs to store data, and today's code to open it: ``storing.py NAME store|open URL..``."""
 
 import asyncio
+import gc
 import json
 import sys
 
@@ -122,3 +123,4 @@ if __name__ == "__main__":
     program, phase, *arguments = sys.argv[1:]
     asyncio.run({"queues": queues, "retries": retries, "features": features}[program](phase == "store", *arguments))
     print(json.dumps(got))
+    gc.freeze()  # freeing all modules at the exit would take a fifth of the time

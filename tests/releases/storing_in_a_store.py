@@ -4,6 +4,7 @@ The second phase gets the output of the first as its input.
 """
 
 import asyncio
+import gc
 import json
 import sys
 
@@ -137,3 +138,4 @@ if __name__ == "__main__":
     program, phase, *arguments = sys.argv[1:]
     running = {"jobs": jobs, "outbox": outbox}[program](phase == "store", *arguments)
     print(json.dumps(asyncio.run(asyncio.wait_for(running, 200))))
+    gc.freeze()  # freeing all modules at the exit would take a fifth of the time

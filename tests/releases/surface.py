@@ -4,6 +4,7 @@ With `manual` it lists the `__all__` of each module that the pages in the workin
 With `early` it lists the modules of `EARLY`. With `-`, it looks up the names of the list on its input.
 """
 
+import gc
 import importlib
 import inspect
 import json
@@ -121,3 +122,4 @@ if __name__ == "__main__":
     warnings.simplefilter("ignore", DeprecationWarning)
     exports = {"early": early_exports, "manual": manual_exports}.get(sys.argv[1])
     print(json.dumps(describe(names(exports()) if exports else json.load(sys.stdin))))
+    gc.freeze()  # freeing all modules at the exit would take a fifth of the time

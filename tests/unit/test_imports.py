@@ -13,7 +13,8 @@ import pytest
 
 import streamfw
 
-pytestmark = pytest.mark.usefixtures("parses_source")
+# In one worker, each file is parsed once.
+pytestmark = [pytest.mark.usefixtures("parses_source"), pytest.mark.xdist_group("imports")]
 
 ROOT = Path(streamfw.__file__).parent.parent
 PACKAGES = ("streamfw", *(f"streamfw_{name}" for name in ("kafka", "mysql", "postgres", "rabbit", "redis", "sqlite")))

@@ -26,7 +26,7 @@ LONG = 600.0
 
 
 @pytest.fixture
-async def site(kafka, database):
+async def site(kafka, database, migrated):
     name = f"shared-{secrets.token_hex(5)}"
     brokers = {
         "default": KafkaBroker(kafka.url, create_topics=True, partitions=1),

@@ -18,6 +18,8 @@ from tests.helpers import eventually
 from tests.postgres.postgres_kit import kit
 from tests.services.postgres import Postgres
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 WITHIN = 15.0  # seconds; the poll would take longer
 
 

@@ -17,6 +17,8 @@ from tests.helpers import eventually
 from tests.postgres.postgres_kit import Kit, ack, bodies, fetch, kit, outgoing, settle
 from tests.services.postgres import Postgres
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 FORMS = pytest.mark.parametrize("form", ["lease", "rowlock"])
 
 

@@ -19,6 +19,8 @@ from tests.helpers import eventually
 from tests.postgres.postgres_kit import Handing, Kit, abandon, bodies, fetch, kit
 from tests.services.postgres import Postgres
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 
 @pytest.fixture
 async def on(database: Postgres) -> AsyncIterator[Kit]:

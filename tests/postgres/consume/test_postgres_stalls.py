@@ -15,6 +15,8 @@ from tests.helpers import eventually
 from tests.postgres.postgres_kit import ack, bodies, fetch, kit
 from tests.services.proxy import Proxy
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 
 async def test_a_blocked_loop_does_not_cost_a_statement_its_connection(database):
     async with kit(database) as on:

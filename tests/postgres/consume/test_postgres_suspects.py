@@ -15,6 +15,8 @@ from tests.helpers import eventually
 from tests.postgres.postgres_kit import Kit, RecordingPump, abandon, ack, bodies, fetch, kit, outgoing, settle
 from tests.services.postgres import Postgres
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 
 @pytest.fixture
 async def on(database: Postgres) -> AsyncIterator[Kit]:

@@ -10,6 +10,8 @@ from streamfw_postgres.sessions.settings import Session
 from tests.helpers import eventually
 from tests.postgres.postgres_kit import kit
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 
 async def test_a_failed_rollback_does_not_swallow_it(database):
     async def work(sql):

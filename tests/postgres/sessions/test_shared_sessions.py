@@ -11,6 +11,8 @@ from streamfw_postgres import PostgresBroker, Queue
 from tests.helpers import eventually
 from tests.postgres.postgres_kit import ack, bodies, fetch, kit
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 OURS = "select count(*) from pg_stat_activity where datname = current_database() and application_name like 'streamfw%'"
 KINDS = (
     subscriber,

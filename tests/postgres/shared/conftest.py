@@ -32,7 +32,7 @@ class Site:
 
 
 @pytest.fixture
-async def site(database):
+async def site(database, migrated):
     async with AsyncExitStack() as stack:
         site = Site(database, stack)
         site.sql = await database.connect()

@@ -28,7 +28,10 @@ from tests.services.postgres import Postgres
 
 from .kit import Order, app_of
 
-pytestmark = pytest.mark.soak_for(server="database15")  # another version
+pytestmark = [
+    pytest.mark.usefixtures("migrated"),
+    pytest.mark.soak_for(server="database15"),  # another version
+]
 
 
 async def test_changes_arrive_after_their_commit(server: Postgres, sql: asyncpg.Connection[Any]) -> None:

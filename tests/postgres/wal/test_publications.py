@@ -15,6 +15,8 @@ from tests.helpers import eventually
 from .kit import Order, app_of
 from .mirrors import SLOTS, Follower, advised, caught_up, drop_slots, made, newest
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 WRITES = "insert into t (id) values (1); update t set v = 2; delete from t"
 ORDER = "insert into orders values (1, 'tea')"
 PARTED = "create table t (id int {}, v int) partition by list (id); create table a partition of t for values in (1)"
@@ -219,6 +221,7 @@ async def test_a_publication_that_was_dropped(server, sql):
 
 async def test_rights_of_the_user(server, sql):
     user = server.database
+    await sql.execute("drop schema streamfw cascade")  # the new user migrates, and so owns the tables
     await server.administer(f"""
 create role {user} login password 'x' role {server.user};
 grant create on database {user} to {user}; alter table orders owner to {user};

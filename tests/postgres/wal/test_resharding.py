@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import sys
 from collections import defaultdict
 from contextlib import asynccontextmanager, suppress
@@ -19,6 +20,8 @@ from tests.helpers import eventually
 from tests.services.postgres_pair import pair
 
 from .kit import Order, app_of, reshard
+
+pytestmark = pytest.mark.usefixtures("migrated")
 
 ROWS = 12
 newest = pytest.mark.parametrize("server", ["database"], indirect=True)
@@ -58,11 +61,14 @@ class Mirror:
         self.written += 1
 
     @asynccontextmanager
-    async def writing(self):
+    async def writing(self, most_lag=math.inf):
+        """Write slowly while more than `most_lag` versions wait, which a slow machine would take long to work off."""
+
         async def steadily():
             while not done:
                 await self.write(sql)
-                await asyncio.sleep(0.02)
+                lag = self.written - len(self.seen[1])
+                await asyncio.sleep(0.25 if lag > most_lag else 0.02)
 
         sql, done = await self.server.connect(), False
         task = asyncio.create_task(steadily())
@@ -112,7 +118,7 @@ async def test_a_rolling_deployment_under_steady_writes(server, sql, counts):
     await eventually(lambda: mirror.seen.pop(0, None))
     mirror.ids.clear()
     await eventually(lambda: sql.fetchval("select count(*) = $1 from streamfw.table_copy where finished", counts[0]))
-    async with mirror.writing():
+    async with mirror.writing(most_lag=20):
         for before, count in itertools.pairwise(counts):
             await eventually(lambda at=mirror.written: len(mirror.seen[1]) > at + 5, 30)
             assert await reshard(mirror.app(count))
@@ -198,7 +204,7 @@ async def test_refusals(server, sql):
     assert await _has_slots(sql, 1)
 
 
-@pytest.mark.soak
+@pytest.mark.soak_for(before=3)
 @pytest.mark.timeout(240)
 @newest
 @pytest.mark.parametrize(("before", "after"), [(1, 3), (3, 2)])

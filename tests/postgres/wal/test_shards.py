@@ -20,7 +20,10 @@ from tests.services.postgres import Postgres
 
 from .kit import Order, app_of
 
-pytestmark = pytest.mark.soak_for(server="database15")  # another version
+pytestmark = [
+    pytest.mark.usefixtures("migrated"),
+    pytest.mark.soak_for(server="database15"),  # another version
+]
 
 SHARDS = 4
 

@@ -17,6 +17,8 @@ from tests.services.postgres import NEWEST, own
 from .kit import app_of
 from .mirrors import SLOTS, Follower, advised, caught_up, made, newest
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 ORDER = "insert into orders values (1, 'tea')"
 SENDER = f"select active_pid from {SLOTS}"
 
