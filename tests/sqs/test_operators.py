@@ -184,7 +184,8 @@ class Trial:
             with self.server_is(state):
                 for step in (chosen := self.random.choices(steps, k=2)):
                     await self.do(step)
-            if self.change_attributes in chosen:  # other servers may take a second to notice
+            # A server keeps a queue's attributes for a second, and with them the `start` that `pass_time` moves.
+            if self.change_attributes in chosen or self.pass_time in chosen:
                 self.client.list_queue_tags()
         for step in self.receive, *[self.pass_time] * 4, self.receive:
             await self.do(step)
