@@ -22,6 +22,7 @@ import os
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
@@ -279,7 +280,8 @@ class _Reading:
                 self.wrong(path, f"{value} is no number of seconds, zero or more")
 
 
-def _fields(kind: type[msgspec.Struct]) -> dict[str, Any]:
+@cache
+def _fields(kind: type[msgspec.Struct]) -> Mapping[str, Any]:
     return {field.name: field.type for field in msgspec.structs.fields(kind)}
 
 
