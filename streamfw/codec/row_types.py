@@ -118,15 +118,33 @@ def _model_fields(model: Any) -> tuple[dict[str, _Field], Wanted | None]:
     )
     fields = {}
     for name, field in (getattr(model, "model_fields", None) or model.__pydantic_fields__).items():
+        wanted = _classes(field.annotation)
+        if is_open or _has_early_validator(model, name) or _parses_input(field.rebuild_annotation()):
+            wanted = _TextOrList(wanted)  # the model's own code may split or parse a text
         alias = field.validation_alias or name
         choices = [*getattr(alias, "choices", [alias]), *([name] if by_name and alias != name else [])]
         for choice in choices:
             if isinstance(choice, str):
                 required = field.is_required() and len(choices) == 1 and not is_open
-                fields[choice] = _Field(_classes(field.annotation), required)
+                fields[choice] = _Field(wanted, required)
             else:  # a path into a column
                 fields[choice.path[0]] = _Field(frozenset({dict}))
     return fields, ANY if is_open or config.get("extra") == "allow" else None
+
+
+def _has_early_validator(model: Any, name: str) -> bool:
+    """Return whether a method of a pydantic model gets the value of the field `name` before pydantic checks it."""
+    decorators = model.__pydantic_decorators__
+    validators = (*decorators.field_validators.values(), *decorators.validators.values())
+    return any(one.info.mode != "after" and {name, "*"} & set(one.info.fields) for one in validators)
+
+
+def _parses_input(annotation: Any, depth: int = 0) -> bool:
+    """Return whether an annotation has metadata of pydantic that gets a value before pydantic checks it."""
+    if type(annotation).__name__ in ("BeforeValidator", "WrapValidator", "PlainValidator", "Json"):
+        return True
+    members = get_args(getattr(annotation, "__value__", annotation)) if depth < 8 else ()
+    return any(_parses_input(one, depth + 1) for one in members)
 
 
 def _has_fields(kind: Any) -> bool:

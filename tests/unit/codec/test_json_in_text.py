@@ -1,6 +1,9 @@
 """Each source of rows reads JSON in a text column alike: as a list or an object, unless the field takes a text."""
 
+from typing import Annotated
+
 import msgspec
+import pydantic
 import pytest
 
 from streamfw.brokerkit.sql.own_columns import queried_value
@@ -33,3 +36,22 @@ def from_an_own_table(text, hint):
 )
 def test_the_field_decides(read, text, hint, expected):
     assert read(text, hint) == expected
+
+
+class Tagged(pydantic.BaseModel):
+    as_json: pydantic.Json[list[str]]
+    by_metadata: Annotated[list[str], pydantic.BeforeValidator(str.split)] | None
+    by_method: list[str]
+    plain: Annotated[list[str], pydantic.AfterValidator(sorted)]
+
+    @pydantic.field_validator("by_method", mode="before")
+    @classmethod
+    def split(cls, text):
+        return text.split(",")
+
+
+def test_a_model_that_parses_a_text_itself_gets_the_text():
+    row_type = RowType(Tagged)
+    texts = {"as_json": b'["a"]', "by_metadata": b"1", "by_method": b"a,b", "plain": b'["b", "a"]'}
+    row = row_type.build({name: TEXT.converter(row_type.wanted(name))(text) for name, text in texts.items()})
+    assert dict(row) == {"as_json": ["a"], "by_metadata": ["1"], "by_method": ["a", "b"], "plain": ["a", "b"]}
