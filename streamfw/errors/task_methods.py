@@ -13,7 +13,19 @@ from typing import Final
 __all__ = ["explain_task_method"]
 
 _METHODS: Final = frozenset(
-    {"delay", "delay_on_commit", "apply_async", "kiq", "defer", "defer_async", "enqueue", "aenqueue", "send", "publish"}
+    {
+        "delay",
+        "delay_on_commit",
+        "apply_async",
+        "kiq",
+        "defer",
+        "defer_async",
+        "enqueue",
+        "aenqueue",
+        "send",
+        "send_with_options",
+        "publish",
+    }
 )
 _REMEDY: Final = (
     "a handler of streamfw is a plain function, so publish to the name that it subscribes to, as in "
@@ -23,7 +35,7 @@ _REMEDY: Final = (
 
 def explain_task_method(error: BaseException | None) -> None:
     """Add the remedy to the text of `error`, if it says that a function lacks a method of tasks."""
-    if not isinstance(error, AttributeError) or error.name not in _METHODS:
+    if not isinstance(error, AttributeError) or not isinstance(error.name, str) or error.name not in _METHODS:
         return
     if (inspect.isfunction(error.obj) or inspect.ismethod(error.obj)) and _REMEDY not in str(error):
         error.args = (f"{error}: {_REMEDY}",)

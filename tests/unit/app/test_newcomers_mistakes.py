@@ -25,7 +25,7 @@ def shipping():
     return ship
 
 
-@pytest.mark.parametrize("method", ["delay", "apply_async", "kiq", "defer"])
+@pytest.mark.parametrize("method", ["delay", "apply_async", "kiq", "defer", "send_with_options"])
 async def test_a_handler_started_like_a_task(method):
     ship = shipping()
     assert not hasattr(ship, method)
@@ -51,6 +51,12 @@ async def test_other_missing_attributes_keep_their_text():
         with pytest.raises(AttributeError, match=f"has no attribute '{name}'$"):
             async with App(broker="memory://").running():
                 getattr(owner, name)
+
+
+async def test_an_attribute_error_whose_name_is_no_text_passes_unchanged():
+    with pytest.raises(AttributeError, match=r"^two are missing$"):
+        async with App(broker="memory://").running():
+            raise AttributeError("two are missing", name=["width", "height"])
 
 
 def test_a_handler_started_like_a_task_on_import(tmp_path, monkeypatch):
