@@ -76,7 +76,7 @@ def _subscriber() -> str:
 @cache
 def _log_call(function: str, subscriber: str, line: str) -> None:
     logger.warning(
-        "%s: %s(..) was never awaited, so it never ran, and that does not fail the message (%slogged once). Put "
+        "%s: %s(..) was never awaited, so it never ran. That alone fails no message (%slogged once). Put "
         "`await` before the call, in an `async def` handler",
         subscriber,
         function,

@@ -123,7 +123,7 @@ async def hides_in_a_generator(order: int):
     return (send(one) for one in [order])
 
 
-NEVER_AWAITED = "('orders'): send(..) was never awaited, so it never ran, and that does not fail the message"
+NEVER_AWAITED = "('orders'): send(..) was never awaited, so it never ran. That alone fails no message"
 
 
 @pytest.mark.filterwarnings("ignore:coroutine 'send' was never awaited")
