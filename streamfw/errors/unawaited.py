@@ -102,8 +102,9 @@ def warn_of_lazy_result(result: object, handler: Callable[..., Any]) -> None:
 @lru_cache(maxsize=256)
 def _warn_of_lazy_result(kind: str, handler: str, location: str) -> None:
     logger.warning(
-        "%s (%s) returned an object of type %s, which streamfw does not iterate, so the calls in it never run, and the "
-        "message is acknowledged: write a `for` loop in the handler, and await each async call (logged once)",
+        "%s (%s) returned an object of type %s, which streamfw does not iterate, so any calls that remain in it never "
+        "run, and the message is acknowledged: write a `for` loop in the handler, and await each async call (logged "
+        "once)",
         handler,
         location,
         kind,

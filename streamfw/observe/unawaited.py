@@ -7,6 +7,7 @@ run at any later time, so it cannot fail the handler's message.
 
 from __future__ import annotations
 
+import gc
 import logging
 import sys
 import warnings
@@ -48,10 +49,14 @@ def log_unawaited_calls() -> None:
 
         def __new__(cls, coroutine: CoroutineType[Any, Any, Any]) -> Self:
             module = coroutine.cr_frame and coroutine.cr_frame.f_globals.get("__name__")
+            subscriber = line = ""
+            # The garbage collector interrupts unrelated code. Only the collector marks an object before finalizing it.
+            if not gc.is_finalized(coroutine):
+                subscriber, line = _subscriber(), _line()
             if module in _MODULES and coroutine.__name__ in _METHODS:
-                _log_publish(coroutine.__qualname__, _line() or _subscriber() or "a handler")
-            elif subscriber := _subscriber():
-                _log_call(coroutine.__qualname__, subscriber, _line())
+                _log_publish(coroutine.__qualname__, line or subscriber or "at an unknown place")
+            elif subscriber:
+                _log_call(coroutine.__qualname__, subscriber, line)
             return super().__new__(cls)
 
     setattr(warnings, _HOOK, Hook)
@@ -76,8 +81,9 @@ def _subscriber() -> str:
 @cache
 def _log_call(function: str, subscriber: str, line: str) -> None:
     logger.warning(
-        "%s: %s(..) was never awaited, so it never ran. That alone fails no message (%slogged once). Put "
-        "`await` before the call, in an `async def` handler",
+        "%s: %s(..) was never awaited, so it never ran. That alone fails no message (%slogged once). Unless "
+        "an error or a cancellation came first, an `await` is missing: put it before the call, in an `async def` "
+        "handler",
         subscriber,
         function,
         f"at {line}, " if line else "",
@@ -87,7 +93,8 @@ def _log_call(function: str, subscriber: str, line: str) -> None:
 @cache
 def _log_publish(method: str, place: str) -> None:
     logger.warning(
-        "%s: %s(..) was never awaited, so nothing was sent (logged once). In `async def`, await it. A `def` handler "
+        "%s: %s(..) was never awaited, so nothing was sent (logged once). Unless an error or a cancellation came "
+        "first, an `await` is missing. In `async def`, await the call. A `def` handler "
         'takes a parameter `out: Annotated[SyncPublisher[T], "a name"]` and calls `out.publish(payload)`. Other code '
         "without an event loop uses `SyncApp(app)`",
         place,

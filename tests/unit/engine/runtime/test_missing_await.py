@@ -1,6 +1,7 @@
 """A missing `await` fails the message. Nothing is acknowledged, committed, marked, stored or published for it."""
 
 import asyncio
+import gc
 import re
 from functools import partial
 
@@ -134,7 +135,7 @@ NEVER_AWAITED = "('orders'): send(..) was never awaited, so it never ran. That a
         (drops_in_a_thread, f"{NEVER_AWAITED} (at {__file__}:"),
         (hides_in_a_dict, f"{NEVER_AWAITED} (logged once)"),
         (hides_in_a_tuple, f"{NEVER_AWAITED} (logged once)"),
-        (hides_in_a_generator, "returned an object of type generator, which streamfw does not iterate"),
+        (hides_in_a_generator, "returned an object of type generator, which streamfw does not iterate, so any calls"),
     ],
     ids=lambda value: getattr(value, "__name__", "text"),
 )
@@ -146,6 +147,25 @@ async def test_work_that_cannot_fail_its_message_is_logged_once(handler, text, c
     (warning,) = caplog.messages
     assert warning.startswith(handler.__name__)
     assert text in warning
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+async def test_a_handler_is_not_blamed_for_the_garbage_of_other_code(caplog):
+    cycles = []
+
+    @subscriber("orders")
+    async def innocent(order: int):
+        cycle = [cycles.pop()]
+        cycle.append(cycle)
+        del cycle
+        gc.collect()
+
+    async with App(innocent, broker="memory://").running() as app:
+        cycles += [send(1), app.publish("receipts", 1)]
+        await app.publish_many("orders", [1, 2])
+        await eventually(lambda: pumps_of(app)[0].counters.acked == 2)
+    (warning,) = caplog.messages
+    assert warning.startswith("at an unknown place: App.publish(..) was never awaited")
 
 
 async def test_middleware_may_await_a_returned_coroutine_and_may_await_later():
