@@ -17,6 +17,7 @@ from .typer_help import Program
 __all__ = ["SUMMARIES", "make_program"]
 
 _GROUP: Final = "streamfw.commands"
+_ANYTHING: Final = {"allow_extra_args": True, "ignore_unknown_options": True}
 _OWN: Final = {
     "run": "run:run",
     "check": "check:check",
@@ -59,6 +60,12 @@ SUMMARIES: Final = {
 }
 """What ``streamfw --help`` says about the commands that come with streamfw, so that it need not import them."""
 
+_ELSEWHERE: Final = {
+    "worker": "`streamfw run MODULE:APP` runs the handlers",
+    "beat": "`streamfw run MODULE:APP` runs the schedules too",
+}
+"""The remedies for commands of other frameworks."""
+
 
 def make_program(only: str | None = None) -> typer.Typer:
     """Return the program with `only` one command, which starts faster. Without `only`, all commands are imported.
@@ -73,6 +80,8 @@ def make_program(only: str | None = None) -> typer.Typer:
     if only in points:
         _add(program, points[only])
         return program
+    if only in _ELSEWHERE:
+        _add_remedy(program, only)
     for name, point in points.items():
         if only is not None and name in SUMMARIES:
             program.command(name, help=SUMMARIES[name])(_only_listed)
@@ -102,10 +111,14 @@ def _add(program: Program, point: EntryPoint) -> None:
         _add_broken(program, point.name, f"{point.value}: {error!r}")
 
 
-def _add_broken(program: Program, name: str, why: str) -> None:
-    anything = {"allow_extra_args": True, "ignore_unknown_options": True}
+def _add_remedy(program: Program, name: str) -> None:
+    @program.command(name, hidden=True, add_help_option=False, context_settings=_ANYTHING)
+    def remedy(context: typer.Context) -> None:
+        context.find_root().fail(f"No such command {name!r}: {_ELSEWHERE[name]}.")
 
-    @program.command(name, help="Not available: run it to see why.", add_help_option=False, context_settings=anything)
+
+def _add_broken(program: Program, name: str, why: str) -> None:
+    @program.command(name, help="Not available: run it to see why.", add_help_option=False, context_settings=_ANYTHING)
     def broken() -> None:
         from .output import show_errors
 

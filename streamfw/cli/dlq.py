@@ -203,7 +203,7 @@ def list_letters(
     if len(letters) > limit:
         say(f"There are more than these {limit}: --limit, or --skip {skip + limit}.")
     if alive := sum(_is_alive(letter) for letter in letters):
-        say(f"{alive} of these {len(letters)} are no dead letters{_meant(name)}", "yellow")
+        say(f"{alive} of these {len(letters)} are no dead letters{_where_to_look(name)}", "yellow")
 
 
 @commands.command("errors")
@@ -331,7 +331,7 @@ def purge(
         say(text, "yellow")
 
     try:
-        where.do(discard)
+        where.do(discard, "purge", *(_as_options(chosen) or ["--all"]))
     finally:
         release_sets(broker, app, purged)
 
@@ -339,7 +339,7 @@ def purge(
 def _is_the_wrong_name(where: _Where) -> bool:
     """Look at a name before the user is asked to confirm its purge. Return whether it is empty, and its dead letters
     wait at another name. Raises `CommandError` if there is no such queue, or if its messages are no dead letters."""
-    answer = where.do(lambda found: _seen(found, None))
+    answer = where.do(lambda found: _seen(found, None), "purge", "--all")
     _only_dead_letters(where.name, answer.value, "discarded")
     return answer.meant is not None and not answer.value
 
@@ -369,7 +369,7 @@ def _only_dead_letters(name: str, letters: Sequence[Message], what: str) -> None
     if alive and not name.endswith(".dead"):
         raise CommandError(
             f"{alive} of the first {len(letters)} messages in {name} are no dead letters; nothing was {what}"
-            f"{_meant(name)}"
+            f"{_where_to_look(name)}"
         )
 
 
@@ -377,8 +377,8 @@ def _is_alive(letter: Message) -> bool:
     return not is_dead_letter(letter)
 
 
-def _meant(name: str) -> str:
-    return "." if name.endswith(".dead") else f". Did you mean {name}.dead?"
+def _where_to_look(name: str) -> str:
+    return "." if name.endswith(".dead") else f". `{proposed('dlq')}` shows where dead letters are."
 
 
 def _tell(done: int, what: str, name: str, chosen: Sequence[str] | None, seen: Sequence[Message]) -> None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import difflib
 import os
+import re
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, nullcontext
@@ -18,6 +20,7 @@ from rich.progress import Progress
 
 from streamfw.broker import Broker
 from streamfw.config.reading import read
+from streamfw.engine.assembly.built import Built
 from streamfw.errors import PublishError, StreamError
 from streamfw.message import CONTENT_TYPE, EXPIRES, Headers, Outgoing, new_message_id, with_due
 from streamfw.outbox.waiting import Waiting
@@ -33,6 +36,7 @@ __all__ = ["publish"]
 _TOGETHER = 1000  # messages per call of Connection.publish
 _LARGEST = 512 * 1024 * 1024  # bytes of a body, if the broker names no limit
 Publish = Callable[[Sequence[Outgoing]], Awaitable[Sequence[PublishError | None]]]
+_LIKE_FIELDS = re.compile(rb"[\s']*([{[]|[A-Za-z_]\w*=[^=\s])")  # also name=value, but not the padding of Base64
 _TOLD = 10  # refusals that are shown separately
 
 
@@ -81,6 +85,8 @@ def publish(
     check_sizes(first)
     place = place_of(name, broker, app)
     longest = not_memory(place.broker, f"nobody would get {name!r} from").capabilities.max_body or _LARGEST
+    if app is not None and all(name != one.name for one in place.subscriptions):
+        _warn_of_wrong_name(name, built_of(broker, app))
     target, waiting = _target(first, place, broker, app)
     if path := missing_data(target):
         _note(f"There is no database at {path} yet; publishing creates it.")
@@ -97,9 +103,22 @@ def publish(
     asyncio.run(_publish(target, waiting, first, count))
 
 
+def _warn_of_wrong_name(name: str, built: Built) -> None:
+    """Warn of a handler's name or a misspelt one. It is no error, because another app may subscribe to that name."""
+    subscriptions = [one.subscription for one in built.subscribers] + [one.subscription for one in built.left_out]
+    if any(name in (one.name, one.dead_letter) for one in subscriptions):
+        return
+    unread = f"the app does not subscribe to {name!r}"
+    declared = [one.declaration for one in built.subscribers]
+    if of_handler := [one.name for one in declared if name in (one.handler_name, one.handler_name.rpartition(".")[2])]:
+        warn(f"{unread}, which is the name of a handler; to reach that handler, publish to {of_handler[0]!r}")
+    elif close := difflib.get_close_matches(name, [one.name for one in subscriptions], n=1, cutoff=0.8):
+        warn(f"{unread}; did you mean {close[0]!r}?")
+
+
 def _warn_of_broken_json(body: bytes) -> None:
-    """Warn of a body that looks like an attempt at JSON. It is no error, because subscribers may take any bytes."""
-    if not body.lstrip(b" \t\r\n'").startswith((b"{", b"[")):
+    """Warn of a body that is meant to have fields, but is not JSON. It is no error: subscribers may take any bytes."""
+    if not _LIKE_FIELDS.match(body):
         return
     try:
         msgspec.json.decode(body, type=msgspec.Raw)

@@ -37,12 +37,16 @@ async def test_the_name_of_a_queue_leads_to_its_dead_letters(url, run, command):
     verb, *options = command.split()
     answer = await run("dlq", verb, "orders", *options)
     assert "the dead letters of orders are at orders.dead" in answer.stderr
-    corrected = {"requeue": "requeue orders.dead --all", "purge": "list orders.dead"}.get(verb, f"{verb} orders.dead")
+    corrected = f"{verb} orders.dead --all" if "--all" in options else f"{verb} orders.dead"
     assert f"streamfw dlq {corrected} --broker {url}" in answer.stderr
     assert "orders.dead" not in answer.stdout
     assert "is empty" not in answer.stdout
     assert "Discard" not in answer.stdout
     assert "no tea" in (await run("dlq", "list", "orders.dead", "--json")).stdout
+    await run("publish", "orders", "2")
+    with_live_message = await run("dlq", verb, "orders", *options)
+    assert with_live_message.output.count("are at orders.dead") == 1
+    assert with_live_message.output.count("orders.dead") == 2, "the other one is in the proposed command"
 
 
 @pytest.mark.parametrize(
@@ -54,6 +58,8 @@ async def test_the_name_of_a_queue_leads_to_its_dead_letters(url, run, command):
         ('{"paid": True}', True),
         ('{"id": 1}', False),
         ("plain text", False),
+        ("item=tea", True),
+        ("dGVhcw==", False),
     ],
 )
 async def test_a_body_that_is_nearly_json_is_published_with_a_warning(run, body, is_broken):
@@ -73,3 +79,27 @@ async def test_status_does_not_offer_to_discard_what_a_pattern_was_meant_to_get(
     shown = " ".join((await run("status")).stdout.split())
     assert f"The subscriber of {pattern} does not get them" in shown
     assert "purge" not in shown
+
+
+def billing():
+    @subscriber("orders")
+    async def bill(order: int) -> None: ...
+
+    return App(bill, name="shop")
+
+
+@pytest.mark.parametrize(
+    ("name", "remedy"),
+    [("bill", "publish to 'orders'"), ("order", "did you mean 'orders'?"), ("orders", ""), ("receipts", "")],
+)
+async def test_a_wrong_name_is_published_to_with_a_warning(run, name, remedy):
+    answer = await run("publish", name, "1", "--app", f"{__name__}:billing")
+    assert answer.exit_code == 0, answer.output
+    assert ("does not subscribe" in answer.stderr) == bool(remedy)
+    assert remedy in answer.stderr
+
+
+async def test_the_command_of_another_framework(run):
+    answer = await run("worker", "shop:app")
+    assert answer.exit_code == 2
+    assert "streamfw run" in answer.stderr

@@ -301,7 +301,7 @@ def test_a_queue_that_is_alive_is_not_purged(run: Run, url: str) -> None:
     code, _, error = run("dlq", "purge", "orders", "--broker", url, "--all", "--yes")
     assert code == 1
     assert "1 of the first 1 messages in orders are no dead letters; nothing was discarded" in error
-    assert "Did you mean orders.dead?" in error
+    assert "`streamfw dlq --broker URL` shows where dead letters are" in error
     assert len(kept(url, "orders")) == 1
 
 
@@ -311,10 +311,10 @@ def test_a_queue_that_is_alive_is_not_requeued(run: Run, url: str) -> None:
         code, out, error = run("dlq", "requeue", "orders", "--broker", url, *options)
         assert (code, out) == (1, "")
         assert "1 of the first 1 messages in orders are no dead letters; nothing was put back" in error
-        assert "Did you mean orders.dead?" in error
+        assert "`streamfw dlq --broker URL` shows where dead letters are" in error
     code, out, _ = run("dlq", "list", "orders", "--broker", url)
     assert code == 0
-    assert "1 of these 1 are no dead letters. Did you mean orders.dead?" in out
+    assert "1 of these 1 are no dead letters. `streamfw dlq --broker" in out
     put(url, Outgoing(name="orders.dead", body=b"", message_id="2"))
     code, out, error = run("dlq", "requeue", "orders.dead", "--broker", url, "--id", "2")
     assert (code, out) == (1, "0 put back.\n")
