@@ -86,10 +86,12 @@ def undecoded(error: Exception, body: Any) -> DecodeError | CodecUnavailable:
     if isinstance(body, Tombstone):
         return DecodeError("there is no body: it is a tombstone, and the handler's annotation has no None")
     text = pydantic_bodies.complaint(error)
+    is_no_json = (type(error) is msgspec.DecodeError and "MessagePack" not in text) or text.startswith("Invalid JSON")
     if framing := framing_of(body):
         text = f"it seems to have the framing of {framing}, and needs a codec for that schema (docs/avro.md): {text}"
-    elif type(error) is msgspec.DecodeError and "MessagePack" not in text and bytes(body[:1]) not in b'{["':
+    elif is_no_json and bytes(body[:1]) not in b'{["':
         text += '; text in JSON has quotes, "like this"; a parameter annotated as bytes takes the body as it is'
+        text += '; fields are written {"name": "value"}'
     elif re.fullmatch(r"Expected `[\w| ]+`, got `object`", text):
         text += "; the parameter takes the whole body, not one of its fields: annotate it with a class that has them"
         if text.startswith("Expected `array"):

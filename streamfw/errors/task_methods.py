@@ -1,4 +1,4 @@
-"""Explains the error of ``ship.delay(1)``, with which other frameworks start a task.
+"""Explains the errors of ``ship.delay(1)`` and ``publish("orders", id=1)``, as other frameworks start a task.
 
 A handler cannot have such methods, not even to raise an error. `functools.wraps` would copy them to the task of
 another framework that wraps the same function, where they would hide the real ones. So the remedy is added to Python's
@@ -8,7 +8,10 @@ own error, wherever that error passes through streamfw.
 from __future__ import annotations
 
 import inspect
+import re
 from typing import Final
+
+from streamfw.util.functions import ATTRIBUTE
 
 __all__ = ["explain_task_method"]
 
@@ -22,11 +25,15 @@ _METHODS: Final = frozenset(
         "defer_async",
         "enqueue",
         "aenqueue",
-        "send",
         "send_with_options",
-        "publish",
     }
 )
+_COMMON_METHODS: Final = frozenset({"send", "publish"})
+"""Many other objects have these, so they are explained only for a function that is marked as a handler."""
+_NO_PAYLOAD: Final = re.compile(
+    r"(Sync)?(App|TestApp|Publisher)\.publish\(\) missing 1 required positional argument: 'payload'"
+)
+_ONE_PAYLOAD: Final = 'the payload is one value, such as Order(id=1) or {"id": 1}, and keywords are options'
 _REMEDY: Final = (
     "a handler of streamfw is a plain function, so publish to the name that it subscribes to, as in "
     '`await app.publish("a name", payload)`. Code without an event loop uses `SyncApp(app).publish(..)`'
@@ -34,8 +41,16 @@ _REMEDY: Final = (
 
 
 def explain_task_method(error: BaseException | None) -> None:
-    """Add the remedy to the text of `error`, if it says that a function lacks a method of tasks."""
-    if not isinstance(error, AttributeError) or not isinstance(error.name, str) or error.name not in _METHODS:
+    """Add the remedy to the text of `error`, if it says that a function lacks a method of tasks, or that a
+    publish lacks its payload."""
+    if type(error) is TypeError and error.args and isinstance(text := error.args[0], str):
+        if _NO_PAYLOAD.fullmatch(text):
+            error.args = (f"{text}: {_ONE_PAYLOAD}",)
         return
-    if (inspect.isfunction(error.obj) or inspect.ismethod(error.obj)) and _REMEDY not in str(error):
+    if not isinstance(error, AttributeError) or not isinstance(error.name, str):
+        return
+    if not inspect.isfunction(error.obj) and not inspect.ismethod(error.obj):
+        return
+    is_of_tasks = error.name in _METHODS or (error.name in _COMMON_METHODS and hasattr(error.obj, ATTRIBUTE))
+    if is_of_tasks and _REMEDY not in str(error):
         error.args = (f"{error}: {_REMEDY}",)

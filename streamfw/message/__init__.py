@@ -288,6 +288,7 @@ class Message(msgspec.Struct, gc=False, kw_only=True):
         nack = Refusal("a Message has no nack(): to get it again, write `raise Retry(after=seconds)`")
         reject = Refusal('a Message has no reject(): write `raise DeadLetter("why")`, or `raise Drop` to discard it')
         decoded_body = Refusal("a Message has no decoded_body: a parameter such as `order: Order` gets the value")
+        json = Refusal("a Message has no json(): a parameter such as `order: Order` or `body: dict` gets the value")
 
 
 class MessageBatch:

@@ -14,6 +14,8 @@ def as_seconds(*values: object) -> str:
             return "; write .total_seconds() after the timedelta"
         if isinstance(value, datetime):
             return "; for a point in time, write max(0, moment.timestamp() - time.time())"
+        if isinstance(value, int | float) and 1e9 <= value < 1e10:
+            return "; this looks like a timestamp, so subtract time.time()"
     return ""
 
 

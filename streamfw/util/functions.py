@@ -6,9 +6,12 @@ import functools
 import inspect
 import os
 from collections.abc import Callable
-from typing import Any, Literal, TypeAlias
+from typing import Any, Final, Literal, TypeAlias
 
-__all__ = ["Place", "RunIn", "function_of", "is_async", "location_of", "name_of", "place_of"]
+__all__ = ["ATTRIBUTE", "Place", "RunIn", "function_of", "is_async", "location_of", "name_of", "place_of"]
+
+ATTRIBUTE: Final = "__streamfw_subscriptions__"
+"""The attribute in which `@subscriber` stores its declarations on a handler."""
 
 RunIn: TypeAlias = Literal["thread", "process"]
 

@@ -14,7 +14,7 @@ from streamfw.codec import Codec
 from streamfw.contracts.limits import Limit
 from streamfw.outcome import Backoff, DeadLetter, Drop, ErrorRule
 from streamfw.util.advice import no_seconds
-from streamfw.util.functions import RunIn, name_of
+from streamfw.util.functions import ATTRIBUTE, RunIn, name_of
 
 from .middleware import Middleware
 
@@ -33,7 +33,6 @@ __all__ = [
 ]
 
 F = TypeVar("F", bound=Callable[..., Any])
-ATTRIBUTE: Final = "__streamfw_subscriptions__"
 DEFAULT_DEAD_LETTER: Final = "<name>.dead"
 MARKED: Final[WeakSet[Callable[..., Any]]] = WeakSet()
 """The functions that are marked as handlers in this process."""
@@ -222,7 +221,10 @@ def subscriber(source: str | object, /, **options: Unpack[SubscriberOptions]) ->
         try:
             vars(handler).setdefault(ATTRIBUTE, []).append(declaration)
         except (TypeError, AttributeError):
-            raise TypeError(f"@subscriber marks a function, not {handler!r}") from None
+            text = f"@subscriber marks a function, not {handler!r}"
+            if isinstance(handler, type):
+                text += f": mark a method, and give the app that of an instance, as in App({handler.__name__}().handle)"
+            raise TypeError(text) from None
         note_marked(handler)
         return handler
 

@@ -157,9 +157,10 @@ def _proposal(option: str) -> str:
 
 
 _KNOWN = frozenset(PublishOptions.__annotations__)
+_FROM_MOMENT = "write delay=max(0, moment.timestamp() - time.time())"
 _ELSEWHERE = {
     "countdown": "here it is called 'delay'",
-    "eta": "write delay=max(0, moment.timestamp() - time.time())",
+    **dict.fromkeys(("eta", "at", "run_at", "run_after", "schedule_at"), _FROM_MOMENT),
     "task_id": "here it is called 'message_id'",
     "labels": "here it is called 'headers'",
     "rpc": "to wait for a reply, call request()",

@@ -44,6 +44,11 @@ __all__ = ["BODY", "ParameterReader", "may_be_none"]
 
 BODY: Final = "_body"
 """The variable of the generated call that has the decoded body."""
+_TO_PUBLISH: Final = {
+    "loop": 'take Annotated[Publisher[T], "a name"]',
+    "thread": 'take Annotated[SyncPublisher[T], "a name"]',
+    "process": 'return the payload, and give the subscriber publishes="a name"',
+}
 
 
 class ParameterReader:
@@ -149,7 +154,9 @@ class ParameterReader:
         )
 
     def foreign_mistake(self, name: str, hint: Any, default: object = None) -> str | None:
-        """Return the error for a parameter that asks for an object of FastStream or of a database driver, or None."""
+        """Return the error for a parameter that asks for the app or an object of FastStream or a driver, or None."""
+        if _is_app(class_of(unmarked(hint)[0])):
+            return f"parameter {name!r}: nothing fills an App: to publish, {_TO_PUBLISH[self.place]}"
         return faststream_mistake(name, hint, default) or driver_mistake(name, hint, self.transactional, self.place)
 
     def read_marked(self, parameter: Parameter, hint: Any) -> bool:
@@ -349,6 +356,12 @@ def _bare_marker(hint: Any) -> str | None:
         if hint is marker or isinstance(hint, marker):
             return marker.__name__
     return None
+
+
+def _is_app(kind: type | None) -> bool:
+    """The names decide, because the app's module imports this one."""
+    bases = () if kind is None else kind.__mro__
+    return any(base.__name__ in ("App", "SyncApp") and base.__module__.startswith("streamfw.") for base in bases)
 
 
 def _is_messages(hint: Any) -> bool:

@@ -1,5 +1,6 @@
 """Mistakes that are easy to make with the README and the tutorial at hand. Each gets an error with a remedy."""
 
+import time
 from datetime import timedelta
 from unittest.mock import Mock
 
@@ -8,8 +9,9 @@ import pytest
 from fastapi import FastAPI
 from pydantic import BaseModel
 
-from streamfw import App, subscriber
+from streamfw import App, Message, subscriber
 from streamfw.cli.app_loading import load_app
+from streamfw.codec import JsonCodec, undecoded
 from streamfw.errors import CommandError, Rejected
 from streamfw.integrations.asgi import lifespan
 from streamfw.integrations.sync import SyncApp
@@ -25,7 +27,7 @@ def shipping():
     return ship
 
 
-@pytest.mark.parametrize("method", ["delay", "apply_async", "kiq", "defer", "send_with_options"])
+@pytest.mark.parametrize("method", ["delay", "apply_async", "kiq", "defer", "send", "send_with_options"])
 async def test_a_handler_started_like_a_task(method):
     ship = shipping()
     assert not hasattr(ship, method)
@@ -47,7 +49,7 @@ async def test_a_handler_started_like_a_task_by_another_handler():
 
 
 async def test_other_missing_attributes_keep_their_text():
-    for owner, name in ((shipping(), "other"), (object(), "delay")):
+    for owner, name in ((shipping(), "other"), (object(), "delay"), (shipping, "send"), (shipping, "publish")):
         with pytest.raises(AttributeError, match=f"has no attribute '{name}'$"):
             async with App(broker="memory://").running():
                 getattr(owner, name)
@@ -121,3 +123,46 @@ async def test_a_timedelta_to_advance():
     async with TestApp(App()) as tb:
         with pytest.raises(TypeError, match=r"advance.*total_seconds"):
             await tb.advance(timedelta(hours=1))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "options", "remedy"),
+    [
+        ((), {"id": 1}, "the payload is one value"),
+        ((1,), {"at": 1}, "write delay="),
+        ((1,), {"delay": time.time() + 5}, "looks like a timestamp"),
+    ],
+)
+async def test_wrong_keywords_of_a_publish(arguments, options, remedy):
+    with pytest.raises((TypeError, ValueError), match=remedy):
+        async with App(broker="memory://").running() as app:
+            await app.publish("orders", *arguments, **options)
+
+
+def test_a_class_as_the_handler():
+    with pytest.raises(TypeError, match=r"mark a method.*App\(Shop\(\).handle\)"):
+        subscriber("orders")(type("Shop", (), {}))
+
+
+def test_the_app_as_a_parameter():
+    async def with_body(order: int, stream: App) -> None: ...
+
+    def alone(stream: App) -> None: ...
+
+    for handler, kind in ((with_body, "Publisher"), (alone, "SyncPublisher")):
+        with pytest.raises(ExceptionGroup, match=rf"nothing fills an App: to publish, take Annotated\[{kind}"):
+            App(subscriber("orders")(handler)).build()
+
+
+def test_json_of_a_message():
+    with pytest.raises(AttributeError, match="`body: dict` gets the value"):
+        Message(name="orders", body=b"{}").json()
+
+
+@pytest.mark.parametrize("base", [BaseModel, msgspec.Struct])
+def test_fields_that_are_not_json(base):
+    class Order(base): ...
+
+    with pytest.raises((ValueError, msgspec.DecodeError)) as caught:
+        JsonCodec().decoder(Order)(b"item=tea")
+    assert 'fields are written {"name": "value"}' in str(undecoded(caught.value, b"item=tea"))
