@@ -18,6 +18,7 @@ from .schema.migrations import check_version, current_version, refuse_read_only
 from .schema.queues import QUEUES
 from .sessions.dedicated import DedicatedConnection
 from .sessions.shared import SessionPool
+from .unique.tables import UNIQUE
 
 __all__ = ["check_direct_url", "connect_or_release", "open_schema", "schema_health"]
 
@@ -27,7 +28,9 @@ async def open_schema(access: Access, has_routes: bool) -> tuple[object, ...]:
     the schema. `has_routes` says whether the broker publishes into tables of the service. Raises `BrokerError`."""
     schema = access.settings.schema
     if access.settings.migrates:
-        await migrated(access.database.connect, schema, QUEUES, tries=1)  # the app repeats a failed start
+        if await migrated(access.database.connect, schema, QUEUES, tries=1):  # the app repeats a failed start
+            # Other parts are installed at their first use. This one may first be used inside a transaction.
+            await migrated(access.database.connect, schema, UNIQUE, tries=1)
         if has_routes:
             await migrated(access.database.connect, schema, TABLE_WAKES, tries=1)
 
