@@ -80,10 +80,13 @@ class OnOwnTable(OnPostgres):
     test_every_group_handles_every_message = None
     test_a_later_group_gets_what_comes_after = None
     test_a_group_that_is_withdrawn_gets_nothing_more = None
+    test_created_groups_collect_their_messages = None
+    test_a_process_for_one_subscriber_creates_all_groups = None
     test_dead_letters_are_listed_requeued_and_purged = None  # with a second group; see tests/postgres/own
     # Unique messages, cancelling and rescheduling are refused, because they need columns and indexes of ours.
     test_one_message_per_unique_key_waits = None
     test_waiting_messages_are_cancelled_and_rescheduled = None
+    test_a_replacement_cancels_the_jobs_that_it_removes = None
     # These stores work on the standard table, under names that no pattern routes.
     test_a_schedule_fires_with_its_message = None
     test_relays_find_each_other_and_take_over_rows = None

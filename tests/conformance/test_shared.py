@@ -54,6 +54,9 @@ class TestLog(test_postgres.OnPostgres):
         """The builder gives a schedule a plain queue, so its name is never a log."""
         await super().test_a_schedule_fires_with_its_message(broker, connected_store, f"schedule.{name}")
 
+    # This test reschedules a retry. In a log, `reschedule` and unique keys act only on messages in the intake.
+    test_a_replacement_cancels_the_jobs_that_it_removes = None
+
 
 @pytest.mark.soak
 class TestTopic(test_kafka.TestKafka):
