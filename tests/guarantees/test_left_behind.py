@@ -62,7 +62,7 @@ class Shop:
 
     def warnings(self):
         """Those of the shop. The service billing sees the same backlog, and names its own group in the advice."""
-        found = [text for text in self._caplog.messages if "left behind" in text]
+        found = [text for text in self._caplog.messages if "are left behind" in text]
         return [text for text in found if "--group billing`. Messages since" not in text]
 
     async def command(self, app, *words):
