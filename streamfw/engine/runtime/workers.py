@@ -196,12 +196,14 @@ class WorkerPool:
                     elif slot.holds:
                         following = slot.holds.pop()
                     # Is this task unchanged? The comparison checks one pointer unless a variable was set.
+                    context = copy_context()
                     try:
-                        fit = copy_context() == clean and not slot.spoiled
+                        fit = context == clean and not slot.spoiled
                     except Exception:  # a value whose == fails
                         fit = False
                     if not fit:
                         return self.retire(slot, [following] if following is not None else [])
+                    clean = context  # Otherwise one change of `TURN` would make every later comparison slow.
                     now = clock()  # for the slice and for the timeout
                     if now > self._slice_end:
                         # The loop has not turned since this slice began. A reserved message must begin at once.
