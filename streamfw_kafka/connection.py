@@ -164,7 +164,7 @@ class KafkaConnection(Administration, Details, Retrying, Discarding, SharedTopic
             return await self.peek_shared(subscription.source, subscription.group, limit)
         found = list(await read_waiting(self.cluster, subscription.name, subscription.group, limit))
         known = {one.message_id for one in found}
-        retries = await read_retries(self.cluster, subscription, limit - len(found))
+        retries = await read_retries(self.cluster, subscription, limit - len(found), with_due=True)
         return [*found, *(one for one in retries if one.message_id not in known)]
 
     async def retries(self, subscription: Subscription, limit: int = 100) -> Sequence[RetryingMessage]:

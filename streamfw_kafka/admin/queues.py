@@ -6,9 +6,9 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 from aiokafka import TopicPartition
@@ -24,10 +24,13 @@ from .cluster import Cluster
 from .dead_letters import message_of
 from .group_status import GroupPartition, GroupStatus, read_status
 from .mirrors import SUFFIX, Mirror, in_use, read_mirrors
+from .retry_depth import RetryDepth, RetryPartition, Times, times_of
 
 __all__ = ["read_queues", "read_waiting"]
 
 _SILENCE: Final = 0.5  # seconds of reading until the next look for deleted topics
+
+T = TypeVar("T")
 
 
 class _Unread(msgspec.Struct, frozen=True):
@@ -52,29 +55,31 @@ async def read_queues(cluster: Cluster) -> Sequence[QueueStatus]:
         key, partitions = (topic, mirror.removesuffix(SUFFIX)), read.pop((topic, mirror))
         if key not in consumers and in_use(mirrors := await read_mirrors(cluster, key[1], topic)):
             read[key], shared[key] = partitions, list(mirrors.values())
-    unread = {key: _unread_of(partitions) for key, partitions in read.items()}
+    unread = {key: _unread_of(partitions) for key, partitions in read.items() if not _is_retry(read, key)}
     names = {name for name, _ in read}
     unread |= await _without_groups(cluster, [name for name in await cluster.names() if name not in names])
     ages = await _ages(cluster, (one for some in unread.values() for one in some))
+    retry_depths = await _retry_depths(cluster, read)
     deleted = await _deleted(cluster, {name for name, _ in unread})
     found = []
     for key in sorted(unread):
-        if key[0] not in deleted and not _is_retry(read, key):
-            retries = read.get((f"{key[0]}.{key[1]}.retry", key[1]), ())
+        if key[0] not in deleted:
+            retries = retry_depths.get(key, RetryDepth())
             finished = 0 if key in shared else _finished(read.get(key, ()))
             owned = [one for one in read.get(key, ()) if one.member is not None]
             pausing = sum(one.pausing for one in read.get(key, ()))
             pausing_in_members = sum(one.pausing for one in owned)
             unfinished = sum(one.end - one.begin for one in unread[key]) - finished
             waiting = max(0, unfinished - (pausing - pausing_in_members))
+            oldest = max((ages.get(one, 0.0) for one in unread[key]), default=0.0) if waiting else 0.0
             found.append(
                 QueueStatus(
                     name=key[0],
                     group=key[1],
-                    waiting=waiting,
-                    delayed=max(0, sum(one.lag or 0 for one in retries) - _finished(retries)) + pausing,
-                    in_work=max(0, sum(one.open or 0 for one in owned) - pausing_in_members),
-                    oldest=max((ages.get(one, 0.0) for one in unread[key]), default=0.0) if waiting else 0.0,
+                    waiting=waiting + retries.waiting,
+                    delayed=pausing + retries.delayed,
+                    in_work=max(0, sum(one.open or 0 for one in owned) - pausing_in_members) + retries.in_work,
+                    oldest=max(oldest, retries.oldest),
                     consumers=consumers.get(key, 0),
                 )
             )
@@ -98,7 +103,7 @@ def _as_shared(status: QueueStatus, mirrors: Sequence[Mirror]) -> QueueStatus:
 
 
 def _is_retry(read: Mapping[tuple[str, str], Any], key: tuple[str, str]) -> bool:
-    """Return whether this is the retry topic of another entry. Its messages count as delayed ones there."""
+    """Return whether this is the retry topic of another entry. Its messages are counted there."""
     topic, group = key
     suffix = f".{group}.retry"
     return topic.endswith(suffix) and (topic.removesuffix(suffix), group) in read
@@ -154,14 +159,46 @@ async def _stored(cluster: Cluster, partitions: Sequence[TopicPartition]) -> dic
 
 
 async def _ages(cluster: Cluster, unread: Iterable[_Unread]) -> dict[_Unread, float]:
-    """Return how many seconds ago the first record of each was published. Groups at different places of a partition
-    need a round each. Deleted topics are left out."""
-    found: dict[_Unread, float] = {}
-    left, now = set(unread), time.time()
+    """Return how many seconds ago the first record of each was published. Deleted topics are left out."""
+    return await _read_each(cluster, unread, _note_ages)
+
+
+async def _retry_depths(
+    cluster: Cluster, read: Mapping[tuple[str, str], Sequence[GroupPartition]]
+) -> dict[tuple[str, str], RetryDepth]:
+    """Return what their retry topics add to the entries, by topic and group."""
+    behind: list[tuple[tuple[str, str], RetryPartition, _Unread]] = []
+    for topic, group in read:
+        lagging = [one for one in read.get((f"{topic}.{group}.retry", group), ()) if one.lag]
+        if not lagging:
+            continue
+        commits = await cluster.committed_with_text(group)
+        for one in lagging:
+            tp = TopicPartition(one.topic, one.partition)
+            if tp in commits and one.end is not None and commits[tp][0] < one.end:
+                partition = RetryPartition(*commits[tp], one.end, is_owned=one.member is not None)
+                behind.append(((topic, group), partition, _Unread(tp, partition.committed, partition.window_end)))
+    times = await _read_each(cluster, (window for _, _, window in behind), _note_times)
+    found: defaultdict[tuple[str, str], RetryDepth] = defaultdict(RetryDepth)
+    for key, partition, window in behind:
+        if window in times:
+            found[key].add(partition, times[window])
+    return found
+
+
+async def _read_each(
+    cluster: Cluster,
+    unread: Iterable[_Unread],
+    note: Callable[[Cluster, Mapping[TopicPartition, _Unread], dict[_Unread, T]], Coroutine[None, None, None]],
+) -> dict[_Unread, T]:
+    """Return what `note` reads of each. Groups at different places of a partition need a round each. Deleted topics are
+    left out, because `note` would wait for them until a timeout."""
+    found: dict[_Unread, T] = {}
+    left = set(unread)
     while left:
         these = {one.tp: one for one in left}
         lost: set[_Unread] = set()
-        task = asyncio.create_task(_note_ages(cluster, these, now, found), name="streamfw kafka ages")
+        task = asyncio.create_task(note(cluster, these, found), name="streamfw kafka status")
         try:
             while not task.done() and not lost:
                 await asyncio.wait([task], timeout=_SILENCE)
@@ -177,16 +214,27 @@ async def _ages(cluster: Cluster, unread: Iterable[_Unread]) -> dict[_Unread, fl
     return found
 
 
-async def _note_ages(
-    cluster: Cluster, unread: Mapping[TopicPartition, _Unread], now: float, ages: dict[_Unread, float]
-) -> None:
-    """Add the age of each partition's first unread record to `ages`. For a deleted topic, it waits until a timeout."""
+async def _note_ages(cluster: Cluster, unread: Mapping[TopicPartition, _Unread], ages: dict[_Unread, float]) -> None:
+    """Add the age of each partition's first unread record to `ages`."""
+    now = time.time()
     async with reading(cluster.nodes, {tp: (one.begin, one.end) for tp, one in unread.items()}) as reader:
         while records := await reader.some():
             for record in records:
                 tp = TopicPartition(record.topic, record.partition)
                 ages.setdefault(unread[tp], max(0.0, now - record.timestamp / 1000))
                 reader.leave(tp)
+
+
+async def _note_times(
+    cluster: Cluster, unread: Mapping[TopicPartition, _Unread], times: dict[_Unread, list[Times]]
+) -> None:
+    """Add the times of these records of retry topics to `times`, once all are read."""
+    found: dict[_Unread, list[Times]] = {one: [] for one in unread.values()}
+    async with reading(cluster.nodes, {tp: (one.begin, one.end) for tp, one in unread.items()}) as reader:
+        while records := await reader.some():
+            for record in records:
+                found[unread[TopicPartition(record.topic, record.partition)]].append(times_of(record))
+    times.update(found)
 
 
 async def _lost(cluster: Cluster, unread: Collection[_Unread]) -> set[_Unread]:

@@ -27,6 +27,7 @@ from streamfw.errors import BrokerError, BrokerUnavailable, PublishError, Unsupp
 from streamfw.message import LAST_ERROR, ORIGIN_OFFSET, ORIGIN_PARTITION, Headers, Outgoing
 from streamfw.outcome import Ack, Drop, Retry
 from streamfw.util.printable import one_line
+from streamfw_kafka.protocol.records import NOT_BEFORE, number_in
 from streamfw_kafka.publish.publisher import size_of
 
 from .joining import GroupJoiner
@@ -48,7 +49,6 @@ __all__ = [
 log = logging.getLogger("streamfw.kafka")
 
 ATTEMPT: Final = "streamfw-attempt"
-NOT_BEFORE: Final = "streamfw-not-before"
 PUBLISHED: Final = "streamfw-published"
 ADDED: Final = 400
 """The size of the headers that a copy has in addition, in bytes, at most. The text of its error is not included."""
@@ -90,24 +90,18 @@ def _error_of(delivery: Delivery) -> bytes:
     return delivery.last_error.encode("utf-8", "replace")
 
 
-def _number(headers: Headers, name: str, least: int) -> int:
-    """Return a header's number, or `least` if it cannot be read. Anybody may write to the topic."""
-    value = headers.raw(name)
-    return max(least, int(value)) if value is not None and value.isdigit() and len(value) < 19 else least
-
-
 def restore_copy(delivery: KafkaDelivery, name: str) -> int:
     """Turn a delivery of the retry topic into one of the topic `name`, with its attempt. Return when it may run
     (milliseconds since 1970)."""
     headers = delivery.headers
-    places = ((each, _number(headers, each, -1)) for each in (ORIGIN_PARTITION, ORIGIN_OFFSET))
+    places = ((each, number_in(headers, each, -1)) for each in (ORIGIN_PARTITION, ORIGIN_OFFSET))
     delivery.name = name
-    delivery.attempt = _number(headers, ATTEMPT, 1)
+    delivery.attempt = number_in(headers, ATTEMPT, 1)
     delivery.last_error = one_line((headers.raw(LAST_ERROR) or b"")[:2000].decode("utf-8", "replace"))
     delivery.raw_headers = Headers.of(tuple(pair for pair in headers.pairs if pair[0] not in _OURS))
-    delivery.published = _number(headers, PUBLISHED, 0) or delivery.published
+    delivery.published = number_in(headers, PUBLISHED, 0) or delivery.published
     delivery.place = {each: str(number) for each, number in places if number >= 0}
-    return _number(headers, NOT_BEFORE, 0)
+    return number_in(headers, NOT_BEFORE, 0)
 
 
 class RetryWriter:

@@ -16,17 +16,21 @@ from streamfw.message import Headers, Outgoing, Tombstone
 __all__ = [
     "KEY_HASHES",
     "MESSAGE_ID",
+    "NOT_BEFORE",
     "Pairs",
     "encoded",
     "key_of",
     "message_id_in",
     "message_id_of",
     "murmur2",
+    "number_in",
     "value_of",
     "visible_headers",
 ]
 
 MESSAGE_ID: Final = "streamfw-message-id"
+NOT_BEFORE: Final = "streamfw-not-before"
+"""In a retry topic, when the record may run, in milliseconds since 1970."""
 
 Pairs: TypeAlias = "list[tuple[str, bytes | None]]"
 
@@ -51,6 +55,12 @@ def encoded(message: Outgoing) -> tuple[bytes | None, Pairs]:
     except UnicodeEncodeError:
         raise ValueError(f"the {what} {text!r} has lone surrogates, which are no text") from None
     return key, pairs
+
+
+def number_in(headers: Headers, name: str, least: int) -> int:
+    """Return a header's number, or `least` if it cannot be read. Anybody may write to a topic."""
+    value = headers.raw(name)
+    return max(least, int(value)) if value is not None and value.isdigit() and len(value) < 19 else least
 
 
 class EscapedName(str):

@@ -101,6 +101,25 @@ def test_a_refusal_leaves_the_store_alone(new_history, name, arguments):
         history.teardown()
 
 
+@pytest.mark.parametrize("cell_name", ["kafka_retry-none"])
+def test_a_retry_topic_has_messages_in_every_state(new_history):
+    """Behind a retry with a long pause lie a discarded retry, and a requeued letter that waits, runs and ends."""
+    history = new_history()
+    try:
+        history.begin(limited=False, jobs=False, working=True, first=[("a", "fail"), ("a", "fail")])
+        history.start_or_stop(arguments={})
+        history.publish(arguments={"key": "a", "act": "hold"})
+        _, discarded, requeued = history.model.entries.values()
+        history.discard(arguments={"pick": discarded, "dead_letter": False})
+        history.discard(arguments={"pick": requeued, "dead_letter": True})
+        history.requeue(arguments={"pick": requeued})
+        history.start_or_stop(arguments={})
+        history.let_a_handler_end(arguments={"pick": requeued})
+        assert [one.state for one in history.model.entries.values()] == ["retrying", "removed", "done"]
+    finally:
+        history.teardown()
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("cell_name", ["rabbit_quorum-none"])
 def test_a_delay_of_the_server_outlasts_its_group(new_history):

@@ -1,0 +1,83 @@
+"""Counts the messages in a group's retry topic by their state.
+
+Offsets cannot tell these states apart. A requeued letter and a retry whose pause is over lie between retries that are
+not due, and only a header has the due time. So the first records of each partition are read.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from typing import Any, Final
+
+import msgspec
+
+from streamfw_kafka.protocol.attempts import AttemptNotes
+from streamfw_kafka.protocol.finished import finished_in
+from streamfw_kafka.protocol.records import NOT_BEFORE, number_in, visible_headers
+
+from .group_status import read_facts
+
+__all__ = ["RetryDepth", "RetryPartition", "Times", "times_of"]
+
+_WINDOW: Final = 1000  # offsets of each partition that are read; later messages count as delayed
+
+
+class Times(msgspec.Struct, frozen=True):
+    """The offset of a record, and when it may run (seconds since 1970; 0: at once) and was written."""
+
+    offset: int
+    due: float
+    written: float
+
+
+def times_of(record: Any) -> Times:
+    """Return what a count needs of a record of a retry topic."""
+    due = number_in(visible_headers(record.headers), NOT_BEFORE, 0)
+    return Times(record.offset, due / 1000, record.timestamp / 1000)
+
+
+class RetryPartition(msgspec.Struct, frozen=True):
+    """A partition of a retry topic: the group's commit with its text, the end, and whether a member owns it."""
+
+    committed: int
+    text: str
+    end: int
+    is_owned: bool
+
+    @property
+    def window_end(self) -> int:
+        """The offset before which records are read."""
+        return min(self.end, self.committed + _WINDOW)
+
+
+class RetryDepth(msgspec.Struct):
+    """What a retry topic adds to the `QueueStatus` of its group. `oldest` counts from the end of a pause."""
+
+    waiting: int = 0
+    delayed: int = 0
+    in_work: int = 0
+    oldest: float = 0.0
+
+    def add(self, partition: RetryPartition, window: Iterable[Times]) -> None:
+        """Count the unfinished messages of a partition. `window` has its records before `window_end`."""
+        start = partition.committed
+        finished = finished_in(partition.text, start)[: partition.end - start]
+        notes = AttemptNotes(partition.text, start, "")
+        facts = read_facts(partition.text)
+        taken_to = 0
+        if partition.is_owned and facts is not None:
+            taken_to = facts.read_to or 0
+        now = time.time()
+        for one in window:
+            index = one.offset - start
+            if finished[index : index + 1] == "0":
+                continue
+            if one.due > now or notes.pause_left(one.offset):
+                self.delayed += 1
+            elif one.offset < taken_to:
+                self.in_work += 1
+            else:
+                self.waiting += 1
+                self.oldest = max(self.oldest, now - max(one.due, one.written))
+        self.delayed += partition.end - partition.window_end - finished[_WINDOW:].count("0")
