@@ -23,7 +23,7 @@ from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
-from streamfw import App
+from streamfw import App, subscriber
 from streamfw.app.deadline import GRACE
 from streamfw.config.settings import Settings
 from streamfw.testing import TestApp
@@ -239,4 +239,10 @@ def test_troubleshooting_quotes_texts_of_the_product() -> None:
     quoted = {text for row in rows for text in re.findall(r"`(.*?)`", row)}
     source = "".join(file.read_text() for file in (ROOT / "streamfw").rglob("*.py"))
     assert len(quoted) > 20
-    assert {text for text in quoted if text not in source} == {"outbox.default"}  # made of two parts
+    with pytest.raises(TypeError) as called:
+        App()("the web application")
+    with pytest.raises(AttributeError) as delayed:
+        subscriber("orders")(lambda order: None).delay(1)
+    in_two_parts = "outbox.default"
+    of_python = {str(called.value), str(delayed.value)}
+    assert {text for text in quoted if text not in source} == {in_two_parts, *of_python}
