@@ -23,6 +23,7 @@ ONLY_ASYNC = {
     "test_a_failing_test_is_told_what_handlers_raised",
     "test_a_handler_that_hangs_is_cancelled_at_the_end",
     "test_a_sleeping_handler_is_told_from_a_stuck_one",
+    "test_settle_names_a_message_that_waits_for_a_rate",
     "test_live_settling_waits_for_what_was_published_and_says_what_has_not_come",
     # They are about the test's own event loop.
     "test_outside_of_asyncio_it_says_so",
