@@ -74,6 +74,7 @@ def test_settings_and_their_mistakes(project: Project) -> None:
     with_tasks(project).pytest("-p", "no:django", "-p", "no:streamfw", "--tb=short", "settings_cases.py")
 
 
+@pytest.mark.soak  # `make newest` runs it too
 def test_commands_find_the_tasks_beside_another_default_broker(project: Project) -> None:
     with_tasks(project).settings('STREAMFW = {"brokers": {"default": {"url": "sqlite:///other.db"}}}')
     project.manage("migrate")
