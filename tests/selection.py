@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import re
+import zlib
+
 import pytest
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--soak", action="store_true", help="also run the tests that are marked `soak`")
     parser.addoption("--quick", action="store_true", help="only run fast tests that need no server")
+    parser.addoption("--portion", metavar="K/N", help="divide the tests into N portions, and run only the Kth")
 
 
 @pytest.hookimpl(wrapper=True)  # before `-m` and pytest-xdist read the markers
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]):
     kept, dropped = [], []
+    portion = portion_of(config.getoption("--portion") or "1/1")
     for item in items:
         if any(_has_values(item, marker.kwargs) for marker in item.iter_markers("soak_for")):
             item.add_marker("soak")
@@ -20,10 +25,26 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.timeout(1800))
         if "own_rabbit" in item.fixturenames:
             item.add_marker(pytest.mark.xdist_group("own-rabbit"))
-        (kept if _is_wanted(config, item) else dropped).append(item)
+        if _is_wanted(config, item) and is_in_portion(item.nodeid, *portion):
+            kept.append(item)
+        else:
+            dropped.append(item)
     config.hook.pytest_deselected(items=dropped)
     items[:] = kept
     return (yield)
+
+
+def portion_of(text: str) -> tuple[int, int]:
+    """Return the number of a portion and the count of all portions."""
+    found = re.fullmatch(r"(\d+)/(\d+)", text)
+    if not found or not 1 <= int(found[1]) <= int(found[2]):
+        raise pytest.UsageError(f"--portion {text}: write K/N with K from 1 to N, such as 3/20")
+    return int(found[1]), int(found[2])
+
+
+def is_in_portion(test_id: str, number: int, count: int) -> bool:
+    """A test's id alone decides its portion, so adding a test moves no other test."""
+    return zlib.crc32(test_id.encode()) % count == number - 1
 
 
 def _has_values(item: pytest.Item, values: dict[str, object]) -> bool:

@@ -313,7 +313,10 @@ class _Page:
             outcome = "passed" if run["complete"] else "did not finish"
             if _has_failed(run):
                 outcome = "**failed**, and passed when repeated," if run["complete"] else "**failed**"
-            yield f"- {title}: {outcome} on commit {self._commits(run['commits'])}, {run['date']}.\n"
+            line = f"- {title}: {outcome} on commit {self._commits(run['commits'])}, {run['date']}."
+            if run["planned"] > 1 and not run["complete"]:
+                line += f" {len(run['rounds'])} of {run['planned']} portions have passed."
+            yield line + "\n"
 
     def failures(self) -> str:
         rows = []

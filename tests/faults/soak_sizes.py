@@ -51,7 +51,7 @@ SIZES = {
     "redis-cluster": Size(4, 4, 75),
     "nats": Size(3, 6, 75),
     # These follow the suites, and are not part of the five hours.
-    "marked-tests": Size(1, 1, 5400),
+    "marked-tests": Size(25, 25, 600),
     "fuzz": Size(1, 1, 3600),
     "lowest": Size(1, 1, 1500),
 }

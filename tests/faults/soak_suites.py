@@ -45,6 +45,7 @@ from tests.faults.shared import shared_run
 from tests.faults.shared_operators import operated_group
 from tests.faults.soak_origin import ROOT
 from tests.faults.soak_results import Counts, summed
+from tests.faults.soak_sizes import SIZES
 from tests.faults.sqlite_faults import sqlite_run
 from tests.faults.wal import wal_run
 from tests.faults.wal_member import MODES
@@ -594,26 +595,25 @@ SUITES: tuple[Suite[Any], ...] = (
 )
 
 
-def _make(*words: str) -> Callable[[Path, Path, int], Counts]:
-    def run(servers: Path, directory: Path, seed: int) -> Counts:
-        # A test compares the reliability page with the results, which this soak has changed.
-        subprocess.run([sys.executable, "scripts/render_docs.py"], cwd=ROOT, check=True)
-        code = subprocess.run(["make", *words], cwd=ROOT, check=False).returncode
-        assert code == 0, f"make ended with the exit code {code}"
-        return {}
-
-    return run
+def _make(target: str, arguments: str = "") -> Counts:
+    # A test compares the reliability page with the results, which this soak has changed.
+    subprocess.run([sys.executable, "scripts/render_docs.py"], cwd=ROOT, check=True)
+    # Also an empty `ARGS` replaces that of `make soak`, which make would hand down.
+    code = subprocess.run(["make", target, f"ARGS={arguments}"], cwd=ROOT, check=False).returncode
+    assert code == 0, f"make ended with the exit code {code}"
+    return {}
 
 
-# Each `ARGS` replaces that of `make soak`, which make would hand down.
+PORTIONS = SIZES["marked-tests"].rounds
+
+
+def _marked_tests(servers: Path, directory: Path, seed: int) -> Counts:
+    number = seed % PORTIONS + 1  # the seeds of a run are consecutive, so its rounds reach every portion
+    return _make("test", f"--soak -m soak --portion {number}/{PORTIONS}")
+
+
 CHECKS: tuple[Suite[Any], ...] = (
-    Suite(
-        "marked-tests",
-        "the tests marked `soak`",
-        _make("test", "WORKERS=2", "ARGS=--soak -m soak"),
-        nullcontext,
-        alone=True,
-    ),
-    Suite("fuzz", "`make fuzz`", _make("fuzz", "ARGS="), nullcontext, alone=True),
-    Suite("lowest", "`make lowest`", _make("lowest", "ARGS="), nullcontext, alone=True),
+    Suite("marked-tests", f"one of {PORTIONS} portions of the marked tests", _marked_tests, nullcontext, alone=True),
+    Suite("fuzz", "`make fuzz`", lambda servers, directory, seed: _make("fuzz"), nullcontext, alone=True),
+    Suite("lowest", "`make lowest`", lambda servers, directory, seed: _make("lowest"), nullcontext, alone=True),
 )

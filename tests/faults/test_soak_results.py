@@ -22,12 +22,14 @@ from tests.faults import (
     shared,
     soak,
     soak_page,
+    soak_suites,
 )
 from tests.faults.soak_causes import CAUSES
 from tests.faults.soak_origin import Origin, source_digest
 from tests.faults.soak_results import Results, Run, short
 from tests.faults.soak_sizes import SIZES, Size
 from tests.faults.soak_suites import CHECKS, SUITES, Suite
+from tests.selection import is_in_portion, portion_of
 from tests.services import redis
 
 COUNTS = {"published": 5, "lost": 0, "duplicates": 0}
@@ -155,6 +157,33 @@ def test_an_interruption_is_no_failure_but_stays_on_the_page(fake):
     assert "were interrupted, and add nothing to the figures: 1 of `redis`.\n" in text
     assert "- `make fuzz`: did not finish on commit `abc`" in text
     assert "interrupted" not in fake.page(source="two").partition("## Runs")[2]
+
+
+def test_a_check_in_portions_says_how_many_have_passed(fake):
+    soak.SIZES["fuzz"] = Size(3, 3, 99)
+    fake.failing = {("fuzz", 1002): KeyboardInterrupt()}
+    assert "2 of 3 portions have passed." in fake.page("--only", "sqlite", "fuzz", code=130)
+    text = fake.page("--only", "fuzz")
+    assert fake.ran == [("fuzz", 1002)]
+    assert "- `make fuzz`: passed on commit `abc`" in text
+    assert "portions have passed" not in text
+
+
+@pytest.mark.parametrize("seed", [1000, 7000])
+def test_the_rounds_of_the_marked_tests_run_each_test_once(monkeypatch, seed):
+    portions = []
+    monkeypatch.setattr(soak_suites, "_make", lambda target, words: portions.append(portion_of(words.split()[-1])))
+    [suite] = [suite for suite in CHECKS if suite.name == "marked-tests"]
+    for number in range(SIZES[suite.name].rounds):
+        suite.run(None, None, seed + number)
+    for test_id in (f"tests/test_some.py::test_some[{number}]" for number in range(200)):
+        assert sum(is_in_portion(test_id, *portion) for portion in portions) == 1
+
+
+@pytest.mark.parametrize("text", ["0/3", "4/3", "3", "a/b"])
+def test_a_wrong_portion_is_refused(text):
+    with pytest.raises(pytest.UsageError, match="such as 3/20"):
+        portion_of(text)
 
 
 def test_suites_run_side_by_side_in_processes_and_the_checks_alone(fake, monkeypatch, capfd):

@@ -1,4 +1,7 @@
-"""Random and fixed histories. `TEST_HISTORIES` sets the number of random ones in each test."""
+"""Random and fixed histories.
+
+`TEST_HISTORIES` sets the number of random ones in each test, and `TEST_SEEDS` the number of tests for each form.
+"""
 
 import os
 
@@ -7,14 +10,13 @@ from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
 from tests.guarantees.cell import CELLS
-from tests.guarantees.forms import FORMS
 
 from .steps import SHARING
 from .world import LONG
 
 QUEUES = [name for name in CELLS if not name.startswith("postgres_wal")]  # a replication slot is no queue
-SERVERS = ("memory", "sqlite", "postgres", "mysql", "kafka", "rabbit", "redis", "nats")
-PER_SERVER, PORTION = 2000, 20
+SEEDS = int(os.environ.get("TEST_SEEDS", "1"))
+PER_SEED = 20
 
 # The number of histories in `make test`.
 SLICE = {
@@ -32,15 +34,12 @@ SLICE = {
 
 
 def portions():
-    """Each server's forms take turns. Every portion has its own seed."""
+    """Every test of the soak has a seed of its own."""
     for cell, count in SLICE.items():
         yield pytest.param(cell, count, 0, id=cell)
-    for number in range(PER_SERVER // PORTION):
-        for server in SERVERS:
-            cells = [name for name in QUEUES if FORMS[name.partition("-")[0]].server == server]
-            cell = cells[number % len(cells)]
-            marks = [pytest.mark.soak, pytest.mark.timeout(3600)]
-            yield pytest.param(cell, PORTION, number + 1, id=f"{cell}-seed{number + 1:03}", marks=marks)
+    for number, cell in enumerate(QUEUES * SEEDS, start=1):
+        marks = [pytest.mark.soak, pytest.mark.timeout(3600)]
+        yield pytest.param(cell, PER_SEED, number, id=f"{cell}-seed{number:03}", marks=marks)
 
 
 @pytest.mark.parametrize(("cell_name", "count", "number"), list(portions()))
