@@ -295,8 +295,8 @@ a request, or has run for 30 seconds.
 If the process dies after they have gone on, the crash proves nothing, because the suspect was not alone. So at its next
 delivery, the suspect may run alone for up to 5 minutes instead of 30 seconds.
 
-On Kafka, a subscriber with fast handlers is slower for a while after a crash, because the new process commits which
-messages it is about to handle.
+On Kafka, a subscriber with fast handlers is slower for a while after a crash, because the new process makes a commit
+before it begins each group of messages. That commit tells the next owner which messages were running.
 
 ### A suspect that is never alone when it crashes
 
@@ -565,8 +565,8 @@ Most commands use the broker of the [configuration](configuration.md). Two optio
 
 If you give both, the command works on the app's queues, but changes only the broker at that URL.
 
-The usage lines below leave out these two options. A command whose line does show `--broker` takes the app as an
-argument, instead of `--app`. {neither} take neither option.
+The usage lines below leave out these two options. If a line shows the argument `MODULE:APP`, the command has no
+`--app`, and takes `--broker` only if the line shows that too. {neither} take neither option.
 
 Where a command has them, `--json` prints JSON, `--yes` skips the confirmation, and `--plan` prints the SQL without
 running it.
