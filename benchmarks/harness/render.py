@@ -41,6 +41,8 @@ _OPENING = """\
 This page compares streamfw's speed with a loop that is written by hand for the same work, and with a *peer*: another
 library for that work. A ratio above 1 means that streamfw is faster. The handlers do next to nothing, so a real service
 will see smaller differences. Ratios also change with the disk and the number of cores.
+
+The first table has the main results. The sections below say how each was measured, and add the remaining figures.
 """
 _METHOD = f"""\
 ## Method
@@ -48,7 +50,8 @@ _METHOD = f"""\
 - A figure is the median of at least {ROUNDS} rounds. The lowest and the highest round follow in parentheses.
   The sections leave these out if both are within {_NARROW * 100:.0f} % of the median.
 - Rounds alternate the order of the cases. A ratio compares two cases within each round.
-- {SAME} marks an *indistinguishable* difference: the ranges of the two cases overlap.
+- {SAME} marks a ratio of two cases whose ranges overlap. The machine's speed varies between rounds, so the difference
+  can still be real. If the whole range of a ratio of speeds is below 1, streamfw was slower in every round.
 - {BOUND} marks a *server-bound* case: the client waited for the server for more than half of the time.
   After a ratio, the mark means that the loop by hand or the peer waited that long.
 - *CPU µs* is the CPU time per message of the clients and the server together. They share one machine.

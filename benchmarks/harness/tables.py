@@ -14,7 +14,7 @@ from .stats import indistinguishable, median, ratios
 
 SAME, BOUND = "≈", "†"
 CPU = "CPU µs"
-MARKS = {SAME: "indistinguishable", BOUND: "server-bound"}
+MARKS = {SAME: "that the ranges of the two cases overlap", BOUND: "server-bound"}
 
 
 def number(value: float) -> str:
@@ -143,14 +143,18 @@ def commit(run: Run) -> str:
 
 
 def disturbed(run: Run) -> str:
-    """Return a sentence on the samples that only ``--steal`` has accepted. It is empty if there is none."""
+    """Return a text on the samples for which the machine is not known to have been quiet. It may be empty."""
     shares = [sample.disturbed for case in run.cases for sample in case.samples]
-    if not (many := sum(share > ALLOWED for share in shares)):
-        return ""
-    return (
-        f"In {many} of the {len(shares)} samples, the hypervisor and other processes took more than "
-        f"{ALLOWED * 100:.0f} % of a core, and at most {max(shares) * 100:.0f} %."
-    )
+    sentences = []
+    if busy := sum(share > ALLOWED for share in shares):
+        sentences.append(
+            f"In {busy} of the {len(shares)} samples, the hypervisor and other processes took more than "
+            f"{ALLOWED * 100:.0f} % of a core, and at most {max(shares) * 100:.0f} %."
+        )
+    # The total falls if a process ends and no counted parent inherits its CPU time.
+    if unknown := sum(share < -ALLOWED for share in shares):
+        sentences.append(f"For {unknown} of the {len(shares)} samples, the load of other processes is not known.")
+    return " ".join(sentences)
 
 
 def origin(run: Run) -> str:

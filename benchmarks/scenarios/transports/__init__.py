@@ -31,8 +31,8 @@ def scenario(loop: str) -> Scenario:
         f"An HTTP endpoint gets {RATE} orders per second. {RECEIVERS} processes with {WORKERS} workers each receive "
         "the orders, and call an HTTP service for each one. With the memory broker and the write-ahead log, only one "
         "process receives. The CPU time is the sum of the endpoint, the servers, the relay and the receivers. Each "
-        "server is a single node that syncs to disk. The exception is Kafka, which relies on replicas instead of "
-        "syncing. Kafka also runs without Java's optimizing compiler."
+        "server is a single node. Kafka and NATS confirm a message before it is on disk, as they do by default. The "
+        "other servers sync first. Kafka also runs without Java's optimizing compiler."
     )
     title = "One service on every transport"
     return Scenario(name="transports", title=title, about=about, cases=cases, minutes=5, control=CONTROL, facts=facts)

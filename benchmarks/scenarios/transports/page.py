@@ -76,8 +76,9 @@ def pages(runs: Mapping[str, Run]) -> dict[str, str]:
     answer = (
         f"One service was measured on each, with {RATE} messages per second and {RECEIVERS} receiving processes. If "
         f"messages commit with your data, the queue table needs {times} times the CPU of an outbox with Kafka. "
-        f"{legend(times)} In the table below, the service publishes without a transaction. Figures are medians, with "
-        f"the range of the rounds. {origin(run)}"
+        f"{legend(times)} In the table below, the service publishes without a transaction. Kafka and NATS do not wait "
+        "for the disk, and the other servers do. Figures are medians, with the range of the rounds. "
+        f"{origin(run)}"
     )
     measured = f"{wrapped(' '.join(answer.split()))}\n![CPU per message of each transport]({CHART})\n\n"
     return {

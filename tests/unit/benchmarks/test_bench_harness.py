@@ -116,7 +116,7 @@ def test_a_ratio_is_taken_within_rounds_and_marked_if_the_ranges_overlap():
     assert tables.ratio([20, 22, 24], [10, 10, 12]) == "2.0 (2.0–2.2)"
     assert tables.ratio([10, 10, 12], [20, 22, 24]) == "0.50 (0.45–0.50)"
     assert tables.ratio([11, 13, 15], [10, 12, 14]) == "≈1.1"  # ahead in each round, but by less than the spread
-    assert tables.legend("≈1.1") == "≈ means indistinguishable."
+    assert tables.legend("≈1.1") == "≈ means that the ranges of the two cases overlap."
 
 
 def test_a_client_that_mostly_waits_for_its_server_is_server_bound():
@@ -260,6 +260,12 @@ def test_steal_excuses_only_the_hypervisor_and_the_page_says_so(machine, project
     assert page.exists() == bool(samples)
     if samples:
         assert "In 3 of the 3 samples, the hypervisor and other processes took more than 10 %" in page.read_text()
+
+
+def test_the_page_counts_the_samples_whose_disturbance_is_not_known(machine, project):
+    page = project(disturbed(machine, 0, -5, 0)) / "benchmarks.md"
+    assert not run_all(["toy"], Options(publish=True))
+    assert "For 1 of the 3 samples, the load of other processes is not known." in page.read_text()
 
 
 def test_a_busy_machine_ends_the_run_but_not_a_quick_one(machine, project):

@@ -56,7 +56,7 @@ def test_the_page_says_what_was_measured():
     assert "the last writes | 1.3 (1.0–2.0) | 4.0 | 12 |" in page
     assert page.count("![") == page.count("| broker |") == 1 and page.count(".md) |") == 8
     assert "Kafka needs 2.0 times as much CPU" in " ".join(section(run).split())
-    assert "≈1.0 times the CPU of an outbox with Kafka. ≈ means indistinguishable." in page_of(
+    assert "≈1.0 times the CPU of an outbox with Kafka. ≈ means that the ranges of the two cases overlap." in page_of(
         {"transports": run_of({})}
     )
 
