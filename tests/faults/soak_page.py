@@ -63,10 +63,11 @@ A suite runs in rounds. Each round has new servers and a seed of its own, from w
 take their brokers, forms or server versions in turn, so a partial run may not have reached all of them. No suite cuts
 the power: a killed server keeps what it has handed to the operating system, whether or not that was synced to disk.
 
-`make soak` runs all suites, which is sized for about five hours on two cores. If a run finds a fault in a broker's
-package, the fault is fixed and that broker's suites are repeated. After a fix in the core, a tenth of every suite is
-repeated. The first table always has each suite's latest run, and marks a row as partial if rounds are missing. If the
-run before the fix had more rounds, a second table keeps its figures.
+`make soak` runs all suites, which are sized for about five hours on two cores. The checks that follow them take several
+hours more. If a run finds a fault in a broker's package, the fault is fixed and that broker's suites are repeated.
+After a fix in the core, a tenth of every suite is repeated. The first table always has each suite's latest run, and
+marks a row as partial if rounds are missing. If the run before the fix had more rounds, a second table keeps its
+figures.
 
 [results.json](results.json) has each suite's scenario, seed, seconds per round and further figures.
 """
@@ -328,7 +329,7 @@ class _Page:
             return "No round has failed.\n"
         text = _FAILURES + _table(["suite", "commit", "round", "error"], rows)
         explained = [
-            f"- `{name}`: {failure['explanation']}"
+            f"- `{name}` on {self._commits([failure['commit']])}: {failure['explanation']}"
             for name, run in self._all.items()
             for failure in run["failures"]
             if "explanation" in failure
