@@ -43,7 +43,7 @@ class Reading:
 
     def cores(self, before: Reading) -> float:
         """Return the share of a core that others have used since an earlier reading."""
-        # The totals stay right when a process ends, because its CPU moves to its parent.
+        # When a process ends, its CPU moves to its parent. If that parent is not counted, the result can be negative.
         return (sum(self.used.values()) - sum(before.used.values())) / (self.at - before.at)
 
     def disturbance(self, before: Reading, steal: float = 0.0) -> str:

@@ -51,7 +51,8 @@ def scenario(loop: str) -> Scenario:
 
     about = (
         f"One worker reads records of 160 bytes from {PARTITIONS} partitions on one node. In *publish*, {PUBLISHERS} "
-        "tasks send them. The loop by hand uses aiokafka with the same options as our broker, and commits its offsets "
+        f"tasks send them. A batch has up to {BATCH} records. "
+        "The loop by hand uses aiokafka with the same options as our broker, and commits its offsets "
         f"once per second. FastStream commits as often, with `AckPolicy.MANUAL`. On every broker, {SETTINGS}"
     )
     return Scenario(name="kafka", title="Kafka", about=about, cases=cases, minutes=2, facts=facts)
