@@ -12,6 +12,9 @@ Theory of operation
     The process that reads a slot also has an exclusive lock for it. If only its connection for the log is lost, it
     still handles the changes that are here, and reads on. Nobody else begins meanwhile, or later changes could be
     handled before them.
+
+    A cancelled statement may still lock or unlock a shard. A lock that the process does not know of would keep the
+    shard from all other processes. So after an interrupted statement, the next call first unlocks the shard.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import time
+from collections import defaultdict
 from typing import Final
 
 import asyncpg
@@ -92,6 +96,8 @@ class Share:
         self.role, self._count = role, count
         self.name, self._lock = name, _number(name)
         self._owned: dict[int, int] = {}  # the shards with an exclusive lock, and the session that has it
+        self._unsure: set[int] = set()  # the shards that the session may have locked, besides those
+        self._locking: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)  # one call at a time for each shard
         self._held: set[int] = set()
         self._pid = 0  # of the session with the lock
         self._most = count
@@ -102,19 +108,29 @@ class Share:
 
     async def own(self, shard: int) -> bool:
         """Lock a shard, and keep the lock alive. Return whether it is ours. Raises `BrokerError`."""
-        if shard in self._owned:
-            await self.role.fetch("select 1")  # the server ends a silent session
-            if self._owned.get(shard) == self.role.pid:
-                return True
-        self._owned.pop(shard, None)
-        if await self.role.value(_OWN, _SPACE + 1, _number(f"{self.name} {shard}")):
-            self._owned[shard] = self.role.pid
-        return shard in self._owned
+        async with self._locking[shard]:
+            if shard in self._owned:
+                await self.role.fetch("select 1")  # the server ends a silent session
+                if self._owned[shard] == self.role.pid:
+                    return True
+            await self._unlock(shard)  # a session that locks twice would have to unlock twice
+            self._unsure.add(shard)
+            if await self.role.value(_OWN, _SPACE + 1, _number(f"{self.name} {shard}")):
+                self._owned[shard] = self.role.pid
+            self._unsure.discard(shard)
+            return shard in self._owned
 
     async def disown(self, shard: int) -> None:
         """Unlock a shard, because nothing of it is here any more. Raises `BrokerError`."""
+        async with self._locking[shard]:
+            await self._unlock(shard)
+
+    async def _unlock(self, shard: int) -> None:
         if self._owned.pop(shard, None) == self.role.pid:
+            self._unsure.add(shard)
+        if shard in self._unsure:
             await self.role.fetch(_DISOWN, _SPACE + 1, _number(f"{self.name} {shard}"))
+            self._unsure.discard(shard)
 
     @property
     def has_room(self) -> bool:
