@@ -287,7 +287,7 @@ def _encoded_decimal(value: Decimal) -> bytes:
         raise ValueError(f"{value} is no number")
     scale = max(0, -exponent)
     number = int(value.scaleb(scale))
-    # The number is unsigned in the specification, in RabbitMQ and in pamqp.
+    # The number is unsigned in the specification and in RabbitMQ.
     if scale > 255 or not 0 <= number < 2**32 or (number == 0 and value != 0):
         raise ValueError(f"{value} is beyond AMQP's decimal: 32 bits without a sign, and a scale up to 255")
     return b"D" + _DECIMAL.pack(scale, number)

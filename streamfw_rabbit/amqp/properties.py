@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
+from decimal import Decimal
 from functools import lru_cache
 from typing import Any, Final, Protocol, TypeAlias, cast
 
 from . import field_tables as _tables
-from .channel import Properties
+from .channel import FieldValue, Properties
 
 __all__ = ["LibraryProperties", "decode", "encode", "from_library", "header_table"]
 
@@ -184,10 +185,21 @@ class LibraryProperties(Protocol):
 _SAME: Final = tuple(name for _, name, kind in _BITS if kind in "so")
 
 
+def _unsigned(value: FieldValue) -> FieldValue:
+    """pamqp reads a decimal's 32 bits with a sign. Our decoder does not, and our encoder refuses a negative decimal."""
+    if isinstance(value, Decimal) and value < 0:
+        return value + Decimal(2**32).scaleb(cast("int", value.as_tuple().exponent))
+    if isinstance(value, dict):
+        return {name: _unsigned(inner) for name, inner in value.items()}
+    if isinstance(value, list):
+        return [_unsigned(inner) for inner in value]
+    return value
+
+
 def from_library(theirs: object) -> Properties:
     """Convert properties that pamqp has decoded."""
     known = cast("LibraryProperties", theirs)
-    headers = dict(known.headers or ())
+    headers = {name: _unsigned(value) for name, value in (known.headers or {}).items()}
     headers.pop(_tables.SEQUENCE_HEADER, None)
     stamp = known.timestamp
     properties = Properties(raw_headers=headers or None, timestamp=None if stamp is None else stamp.timestamp())

@@ -38,6 +38,8 @@ ENTRIES = {
     "in a list": (b"\1t" + within(b"A", time(2**63 - 1)), "t", f"[{2**63 - 1}]"),
     "name": (b"\2t\xffS\0\0\0\1x", r"t\xff", "x"),
     "inner name": (b"\1t" + within(b"F", b"\1\xffb\1"), "t", r'{"\\xff":1}'),
+    "decimal": (b"\1tD\2\xff\xff\xff\xff", "t", "42949672.95"),
+    "inner decimal": (b"\1t" + within(b"A", within(b"F", b"\1dD\0\x80\0\0\0")), "t", '[{"d":"2147483648"'),
     "deep": (b"\1t" + nested(2000), "t", "[" * 30),
 }
 
