@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from itertools import takewhile
 from typing import Final, Literal, TypeAlias, get_args
-from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
 
 from streamfw.util.django_zone import zone_other_than_utc
 
@@ -181,7 +181,10 @@ class Cron(Schedule):
         try:
             ZoneInfo(self.tz)
         except (ZoneInfoNotFoundError, ValueError, TypeError, OSError):
-            found.append(f"tz={self.tz!r} is no time zone of this machine; Europe/Berlin is one")
+            if available_timezones():
+                found.append(f"tz={self.tz!r} is no time zone of this machine; Europe/Berlin is one")
+            else:
+                found.append(f"tz={self.tz!r}: this machine has no time zones; install them with: pip install tzdata")
         else:
             try:
                 self.after(0.0)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import sys
+import zoneinfo
 from datetime import UTC, datetime
 from zoneinfo import ZoneInfo
 
@@ -67,6 +69,27 @@ def test_mistakes(mark: object, said: str) -> None:
     with pytest.raises(ExceptionGroup) as caught:
         App(clean).build()
     assert said in str(caught.value)
+
+
+@pytest.fixture
+def no_time_zones(monkeypatch):
+    """Hides the system's database of time zones, and the package tzdata."""
+    for name in {"tzdata", *(name for name in sys.modules if name.startswith("tzdata."))}:
+        monkeypatch.setitem(sys.modules, name, None)
+    folders = zoneinfo.TZPATH
+    zoneinfo.reset_tzpath([])
+    yield
+    zoneinfo.reset_tzpath(folders)
+
+
+def test_a_machine_without_time_zones_is_told_to_install_them(no_time_zones):
+    @cron("0 3 * * *", tz="Indian/Mahe")
+    async def clean() -> None: ...
+
+    with pytest.raises(ExceptionGroup) as caught:
+        App(clean).build()
+    assert "pip install tzdata" in str(caught.value)
+    assert "Europe/Berlin" not in str(caught.value)
 
 
 def test_a_broker_without_schedules_is_refused_and_another_one_may_store_them() -> None:
