@@ -33,7 +33,7 @@ SLICE = {
 }
 
 
-def portions():
+def seeded_cases():
     """Every test of the soak has a seed of its own."""
     for cell, count in SLICE.items():
         yield pytest.param(cell, count, 0, id=cell)
@@ -42,7 +42,7 @@ def portions():
         yield pytest.param(cell, PER_SEED, number, id=f"{cell}-seed{number:03}", marks=marks)
 
 
-@pytest.mark.parametrize(("cell_name", "count", "number"), list(portions()))
+@pytest.mark.parametrize(("cell_name", "count", "number"), list(seeded_cases()))
 def test_every_answer_and_view_agrees_with_the_model(new_history, count, number):
     options = settings(
         max_examples=int(os.environ.get("TEST_HISTORIES", count)),
