@@ -122,7 +122,13 @@ class Proxy:
         if self._server is None:
             return
         server, self._server = self._server, None
-        server.close()
+        # asyncio abandons an accepted socket, still open, if its server closes before the socket has a transport.
+        for listener in server.sockets:
+            asyncio.get_running_loop().remove_reader(listener.fileno())
+        try:
+            await asyncio.sleep(0)
+        finally:
+            server.close()
         if self._directory is not None:
             _unlink(_socket_name(self.host, self.port))
         await asyncio.sleep(0)  # the loop closes the socket at its next turn
@@ -175,6 +181,9 @@ class Proxy:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
+        if self._server is None:  # accepted just before `refuse`, so a `cut` may have missed this connection
+            _reset(writer)
+            return
         self.accepted += 1
         writers = self._pairs[task] = [writer]
         request = b""
