@@ -68,17 +68,21 @@ async def test_a_cut_resets_every_connection_and_new_ones_pass(proxy: Proxy) -> 
     writer.close()
 
 
+async def echo_of(client):
+    client.send(b"x")
+    return await asyncio.get_running_loop().sock_recv(client, 1)
+
+
 @pytest.mark.parametrize("turns", range(8))
 async def test_an_outage_also_ends_a_connection_that_is_just_being_accepted(proxy, turns):
     with socket.create_connection((proxy.host, proxy.port)) as client:
         client.setblocking(False)
-        client.send(b"x")
         for _ in range(turns):
             await asyncio.sleep(0)
         await proxy.refuse()
         proxy.cut()
         with pytest.raises(ConnectionResetError):
-            await asyncio.get_running_loop().sock_recv(client, 1)
+            await echo_of(client)
 
 
 async def test_one_answer_is_lost_after_its_request_has_passed(proxy: Proxy) -> None:
