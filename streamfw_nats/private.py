@@ -17,7 +17,7 @@ RAW_MESSAGES: Final = PrivateParts(
     "2.17.0",
     "no message can be sent or received",
     {
-        "nats.aio.client:Client": "_process_info _process_msg _transport",
+        "nats.aio.client:Client": "_close _pending_data_size _process_info _process_msg _transport",
         "nats.aio.transport:TcpTransport": "_bare_io_writer _io_writer",
     },
 )
@@ -50,6 +50,14 @@ class RawClient(Client):
         """nats-py 2.15 fails an assertion if `connect` has not come far enough to open anything."""
         if self._transport is not None:
             await super().close()
+
+    async def _close(self, status: int, do_cbs: bool = True) -> None:
+        """Drop the unsent pings and pongs, which nats-py would write to the closed socket.
+
+        That write would raise, on uvloop a `RuntimeError`, and nats-py would not report the end of the connection.
+        """
+        self._pending_data_size = 0
+        await super()._close(status, do_cbs)
 
     def write(self, data: bytes) -> None:
         """Send commands of the protocol, unless the socket is closed."""
