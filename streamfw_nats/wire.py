@@ -120,7 +120,7 @@ class Wire:
                 ping_interval=30,
                 **options,
             )
-        except (OSError, nats.errors.Error) as error:
+        except (OSError, RuntimeError, nats.errors.Error) as error:  # on a closed socket, uvloop raises RuntimeError
             raise login_failure(self._first_error or error, self.server) from None
         self.listen(Listener(self.inbox + b".*.*", self._answered, self.drop))
 
