@@ -54,7 +54,7 @@ def assert_all_pass(cases, services_directory, directory, processes):
     assert not failures, f"{len(failures)} cases failed:\n" + "\n".join(failures)
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(3600)  # each case has its own limit, and a busy machine admits fewer cases at once
 def test_every_value(services_directory, tmp_path):
     """A part of the next test's cases. It leaves out those that need a RabbitMQ node of their own."""
     cases = each_value([case for case in pairwise() if not needs_impatient_rabbit(case)])
@@ -64,7 +64,7 @@ def test_every_value(services_directory, tmp_path):
 
 
 @pytest.mark.soak
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(7200)
 def test_every_pair_of_values(services_directory, tmp_path):
     cases = pairwise()
     assert set().union(*map(pairs_of, random_cases(1, 300))) <= set().union(*map(pairs_of, cases))
