@@ -82,10 +82,10 @@ lowest: .venv/.test $(TOOLS_FOR_ARGS)
 fuzz: .venv/.test .venv/.fuzz
 	$(PY) -m tests.fuzz $(ARGS)
 
-# The fault suites, for about five hours. Then the tests that are marked `soak`, `make fuzz` and `make lowest`. It resumes
+# About five hours: the fault suites, a fifth of the tests that are marked `soak`, `make fuzz` and `make lowest`. It resumes
 # where it was stopped, and writes docs/reliability/results.json. ARGS=--help shows how to run a part.
 soak: .venv/.test
-	$(PY) -m tests.faults.soak $(ARGS)
+	$(PY) -m tests.faults.soak --at-once 3 $(ARGS)
 
 lint: .venv/.test .venv/.lint
 	.venv/bin/ruff check .

@@ -1,4 +1,4 @@
-"""``make soak``: the fault suites in rounds, then the tests marked `soak`, `make fuzz` and `make lowest`.
+"""``make soak``: the fault suites in rounds, then a sample of the tests marked `soak`, `make fuzz` and `make lowest`.
 
 Each round is written to docs/reliability/results.json at once, and `make docs` renders the page from that file. A round
 that has passed does not run again while the packages' source stays the same, so the same command resumes a soak.
@@ -115,7 +115,7 @@ def _arguments(words: Sequence[str] | None, names: Sequence[str]) -> argparse.Na
     add = parser.add_argument
     add("--only", choices=names, metavar="SUITE", nargs="+", action="extend", help=f"of {', '.join(names)}")
     add("--part", type=float, default=1.0, help="this share of each fault suite's rounds, but at least one round")
-    add("--large", action="store_true", help="the larger numbers of rounds")
+    add("--large", action="store_true", help="the larger numbers of rounds, and all marked tests")
     add("--at-once", type=int, default=1, metavar="N", help="run N suites at a time, the longest first")
     add("--seed", type=int, default=1)
     add("--restart", action="store_true", help="forget the rounds that passed, but not the failures")
@@ -135,15 +135,16 @@ def main(words: Sequence[str] | None = None) -> int:
     results, origin = Results(RESULTS), here()
     jobs = [_job(suites[name], results, origin, arguments) for name in dict.fromkeys(names)]
     jobs = [job for job in jobs if len(job.run.rounds) < job.rounds]
+    together = [job for job in jobs if arguments.at_once > 1 and not job.suite.alone]
     if arguments.plan:
         for job in jobs:
             print(f"{job.suite.name}: {len(job.run.rounds)} of {job.rounds} rounds done, {job.seconds:.0f} s each")
-        checks = sum(job.seconds_left for job in jobs if job.suite in CHECKS)
-        faults = sum(job.seconds_left for job in jobs) - checks
-        print(f"minutes left, one at a time: {faults / 60:.0f} for the fault suites, {checks / 60:.0f} for the checks")
+        shared = [job.seconds_left for job in together]
+        seconds = max([sum(shared) / arguments.at_once, *shared])
+        seconds += sum(job.seconds_left for job in jobs if job not in together)
+        print(f"minutes left: {seconds / 60:.0f}")
         return 0
     results.note_missing_commits(is_in_history)
-    together = [job for job in jobs if arguments.at_once > 1 and not job.suite.alone]
     try:
         failed = _run_side_by_side(together, arguments)
         for job in jobs:

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import Any
 
 from tests.faults.soak_causes import CAUSES
+from tests.faults.soak_sizes import PORTIONS
 
 Record = dict[str, Any]
 
@@ -63,8 +64,11 @@ A suite runs in rounds. Each round has new servers and a seed of its own, from w
 take their brokers, forms or server versions in turn, so a partial run may not have reached all of them. No suite cuts
 the power: a killed server keeps what it has handed to the operating system, whether or not that was synced to disk.
 
-`make soak` runs all suites, which are sized for about five hours on two cores. The checks that follow them take several
-hours more. If a run finds a fault in a broker's package, the fault is fixed and that broker's suites are repeated.
+`make soak` runs all suites, three at a time, and then the checks. It is sized for about five hours on two cores. The
+tests marked `soak` are slow tests, and repetitions of `make test` on further brokers and options. By default, the soak
+runs a fifth of these tests. `make soak ARGS=--large` runs all of them, and more rounds of most suites.
+
+If a run finds a fault in a broker's package, the fault is fixed and that broker's suites are repeated.
 After a fix in the core, a tenth of every suite is repeated. The first table always has each suite's latest run, and
 marks a row as partial if rounds are missing. If the run before the fix had more rounds, a second table keeps its
 figures.
@@ -195,7 +199,7 @@ class _Page:
         if not self._one_source:
             lines = [
                 "**The figures come from different versions of the code.** Each row names its commits.",
-                "After a change of the packages, only some suites were run again.",
+                "After a fix, only some suites were run again, as [Method](#method) describes.",
             ]
         elif len(commits) == 1:
             lines = [f"All figures come from commit {self._commits(commits)}."]
@@ -203,11 +207,12 @@ class _Page:
             lines = [
                 f"The figures come from the commits {self._commits(commits)}, whose packages have the same source."
             ]
-        lines.append("They say nothing about later changes.")
+        lines.append("The figures say nothing about later changes.")
         if self._one_machine:
             lines.append(f"All suites ran on one machine: {_distinct(runs, 'machines')[0]}.")
         else:
-            lines.append("The suites are not known to have run on one machine: see [Runs](#runs).")
+            lines.append(f"The suites ran on more than one machine: {'; '.join(_distinct(runs, 'machines'))}.")
+            lines.append("[Runs](#runs) names the machine of each suite.")
         if not all(run["complete"] for run in runs):
             lines.append(f"**This is a partial run:** {_rounds(runs)} have passed.")
         if self._earlier:
@@ -315,8 +320,10 @@ class _Page:
             if _has_failed(run):
                 outcome = "**failed**, and passed when repeated," if run["complete"] else "**failed**"
             line = f"- {title}: {outcome} on commit {self._commits(run['commits'])}, {run['date']}."
-            if run["planned"] > 1 and not run["complete"]:
-                line += f" {len(run['rounds'])} of {run['planned']} portions have passed."
+            if name == "marked-tests":
+                line += f" {len(run['rounds'])} of their {PORTIONS} portions have passed."
+            if not self._one_machine or run["machines"] != _distinct(self._suites.values(), "machines"):
+                line += f" Machine: {'; '.join(run['machines'])}."
             yield line + "\n"
 
     def failures(self) -> str:

@@ -1,6 +1,6 @@
-"""How many rounds each suite of the soak has. The default counts should take about five hours on two cores.
+"""How many rounds each suite of the soak has. By default, `make soak` should take about five hours on two cores.
 
-`python -m tests.faults.soak --plan` adds up the time. It prefers the recorded seconds to the estimates here. Most
+`make soak ARGS=--plan` adds up the time. It prefers the recorded seconds to the estimates here. Most
 estimates were measured beside two other suites, so a suite that runs alone may be quicker.
 """
 
@@ -14,6 +14,9 @@ class Size(NamedTuple):
     large: int
     seconds: int
 
+
+PORTIONS = 25
+"""The tests marked `soak` are divided into this many portions. A round runs one portion."""
 
 SIZES = {
     "combinations": Size(18, 50, 270),
@@ -50,8 +53,8 @@ SIZES = {
     "redis": Size(4, 4, 45),
     "redis-cluster": Size(4, 4, 75),
     "nats": Size(3, 6, 75),
-    # These follow the suites, and are not part of the five hours.
-    "marked-tests": Size(25, 25, 600),
+    # These follow the suites, one at a time.
+    "marked-tests": Size(5, PORTIONS, 900),
     "fuzz": Size(1, 1, 3600),
     "lowest": Size(1, 1, 1500),
 }

@@ -45,7 +45,7 @@ from tests.faults.shared import shared_run
 from tests.faults.shared_operators import operated_group
 from tests.faults.soak_origin import ROOT
 from tests.faults.soak_results import Counts, summed
-from tests.faults.soak_sizes import SIZES
+from tests.faults.soak_sizes import PORTIONS, SIZES
 from tests.faults.sqlite_faults import sqlite_run
 from tests.faults.wal import wal_run
 from tests.faults.wal_member import MODES
@@ -604,11 +604,11 @@ def _make(target: str, arguments: str = "") -> Counts:
     return {}
 
 
-PORTIONS = SIZES["marked-tests"].rounds
-
-
 def _marked_tests(servers: Path, directory: Path, seed: int) -> Counts:
-    number = seed % PORTIONS + 1  # the seeds of a run are consecutive, so its rounds reach every portion
+    """Run one portion. A run with the next `--seed` begins at the portion that follows this run's default rounds."""
+    run_seed, round_number = divmod(seed, 1000)
+    first = (run_seed - 1) * SIZES["marked-tests"].rounds
+    number = (first + round_number) % PORTIONS + 1
     return _make("test", f"--soak -m soak --portion {number}/{PORTIONS}")
 
 

@@ -96,7 +96,7 @@ def test_a_part_is_shown_as_such_and_a_later_run_continues_it(fake):
     assert fake.ran == [("redis", 1001), ("redis", 1002), ("redis", 1003), ("fuzz", 1000)]
     assert "the commits `abc`, `docs`, whose packages have the same source." in text
     assert "| Redis | none | 20 |" in text
-    assert "not known to have run on one machine" in text
+    assert "ran on more than one machine: small; big." in text
     assert "| `redis` | 4 of 4 | small; big |" in text
 
     fake.page("--large")
@@ -159,23 +159,38 @@ def test_an_interruption_is_no_failure_but_stays_on_the_page(fake):
     assert "interrupted" not in fake.page(source="two").partition("## Runs")[2]
 
 
-def test_a_check_in_portions_says_how_many_have_passed(fake):
-    soak.SIZES["fuzz"] = Size(3, 3, 99)
-    fake.failing = {("fuzz", 1002): KeyboardInterrupt()}
-    assert "2 of 3 portions have passed." in fake.page("--only", "sqlite", "fuzz", code=130)
-    text = fake.page("--only", "fuzz")
-    assert fake.ran == [("fuzz", 1002)]
-    assert "- `make fuzz`: passed on commit `abc`" in text
-    assert "portions have passed" not in text
+def test_the_marked_tests_say_how_many_of_all_portions_have_passed(fake, monkeypatch):
+    monkeypatch.setattr(soak, "CHECKS", (fake._suite("marked-tests", alone=True),))
+    soak.SIZES["marked-tests"] = Size(3, 25, 99)
+    fake.failing = {("marked-tests", 1002): KeyboardInterrupt()}
+    assert "2 of their 25 portions have passed." in fake.page(code=130)
+    text = fake.page()
+    assert fake.ran == [("marked-tests", 1002)]
+    assert "- The tests marked `soak`: passed on commit `abc`" in text
+    assert "3 of their 25 portions have passed." in text
 
 
-@pytest.mark.parametrize("seed", [1000, 7000])
-def test_the_rounds_of_the_marked_tests_run_each_test_once(monkeypatch, seed):
+def test_a_check_names_its_machine_unless_all_suites_ran_there(fake):
+    assert "Machine:" not in fake.page()
+    assert " Machine: big.\n" in fake.page("--only", "fuzz", "--restart", machine="big")
+
+
+def test_the_whole_soak_is_planned_for_about_five_hours(tmp_path, monkeypatch, capsys):
+    assert "tests.faults.soak --at-once 3 " in (soak.ROOT / "Makefile").read_text()
+    monkeypatch.setattr(soak, "RESULTS", tmp_path / "results.json")
+    assert soak.main(["--plan", "--at-once", "3"]) == 0
+    minutes = int(capsys.readouterr().out.rpartition("minutes left: ")[2])
+    assert 4 < minutes / 60 < 5.5
+
+
+@pytest.mark.parametrize(("seeds", "size"), [([1], "large"), ([7], "large"), ([1, 2, 3, 4, 5], "rounds")])
+def test_the_rounds_of_the_marked_tests_run_each_test_once(monkeypatch, seeds, size):
     portions = []
     monkeypatch.setattr(soak_suites, "_make", lambda target, words: portions.append(portion_of(words.split()[-1])))
     [suite] = [suite for suite in CHECKS if suite.name == "marked-tests"]
-    for number in range(SIZES[suite.name].rounds):
-        suite.run(None, None, seed + number)
+    for seed in seeds:
+        for number in range(getattr(SIZES[suite.name], size)):
+            suite.run(None, None, seed * 1000 + number)
     for test_id in (f"tests/test_some.py::test_some[{number}]" for number in range(200)):
         assert sum(is_in_portion(test_id, *portion) for portion in portions) == 1
 

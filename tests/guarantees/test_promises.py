@@ -8,7 +8,7 @@ from .cell import PROMISING, cells
 from .conftest import running_cell
 from .refusing import refusing
 
-# The cells that `make test` runs. `make soak` runs each test in all cells.
+# The cells that `make test` runs. With `--soak`, each test runs in all cells.
 IN_SLICE = {
     "test_at_least_once": "postgres_rowlock-none mysql_lease-key nats-key",
     "test_a_crash_counts_as_an_attempt": "sqlite_own-none postgres_advisory-key",
