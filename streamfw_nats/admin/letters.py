@@ -99,6 +99,7 @@ class NatsDeadLetters(DeadLetters):
                 return [
                     f"{reader}, which streamfw does not read, would get it too: publish it again, or purge it"
                 ] * len(letters)
+        await self._delete([0])  # no letter has this sequence, but a missing right must show before copies are sent
         copies = [_copy(letter, name, durable) for letter in letters.values()]
         results = await self._publisher.publish(copies)
         stored_at = {letter: copy for letter, copy in zip(letters, results, strict=True) if isinstance(copy, int)}

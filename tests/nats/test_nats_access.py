@@ -194,6 +194,24 @@ async def test_the_rights_of_the_manual_are_enough(services_directory, order):
     assert sorted(seen) == [(0, 1), (0, 2), (2, 1)]
 
 
+async def test_a_requeue_without_the_right_to_delete_publishes_nothing(services_directory):
+    @subscriber("orders", attempts=1)
+    async def ship(order: int) -> None:
+        raise ValueError("out of tea")
+
+    with nats.own(services_directory, users={"shop": rights_of_the_manual()}) as server:
+        async with app_of(server, ship).running() as app:
+            await app.publish("orders", 0)
+            await eventually(lambda: server.api("STREAM.INFO.streamfw-orders_dead").get("state", {}).get("messages"))
+        async with broker_of(server.url_as("shop"), declare="passive").connect() as connection:
+            letters = await connection.dead_letters("orders.dead")
+            with pytest.raises(BrokerRefused, match=r"STREAM\.MSG\.DELETE"):
+                await letters.requeue()
+        assert server.api("STREAM.INFO.streamfw-orders")["state"]["last_seq"] == 1
+        async with broker_of(server).connect() as connection:
+            assert await (await connection.dead_letters("orders.dead")).requeue() == 1
+
+
 @pytest.mark.parametrize(
     ("rights", "words"),
     [
