@@ -129,6 +129,7 @@ class _InLock(SqlUnit):
         super().__init__(*source.store)
         lock = source.lock_of(rows[0])
         if lock is None or not lock.open or (locking := cast(_Lock, lock.locking)).entered:
+            source.leave_claim(rows)  # a claim serves one call of a handler, and would wait for these rows for ever
             raise LeaseLost(rows[0], "its claim had ended before its handler began")
         self._source, self._rows, self._lock, locking.entered = source, rows, lock, True
         self.open = cast(HandlerTransaction, locking.transaction)

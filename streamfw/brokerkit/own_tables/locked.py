@@ -251,6 +251,17 @@ class LockedSource(RowSource):
             if lock is not None:
                 self._broke(lock)
 
+    def leave_claim(self, rows: Sequence[TableRow]) -> None:
+        """Lose rows that their claim cannot serve. They can be claimed again when its other rows have an outcome."""
+        super().lost(self.out.lose(rows))
+        lock = self.lock_of(rows[0])
+        if lock is None:
+            return
+        for row in rows:
+            lock.rows.pop(row.id, None)
+        if not lock.rows:
+            self._conclude_soon(lock)
+
     async def commit_finished(self) -> None:
         """End the claims that can end, and wait for it."""
         for lock in list(self._locks.values()):
