@@ -94,6 +94,7 @@ class Slot:
         "deadline",
         "drained",
         "expired",
+        "failed_elements",
         "for_good",
         "handled",
         "holds",
@@ -138,6 +139,8 @@ class Slot:
         self.refused = False  # see `second_look`
         self.holds: list[Delivery] = []
         self.unanswered: Exception | None = None
+        # The errors of the `PartialFailure` that has rolled back the current batch's transaction, by their indices.
+        self.failed_elements: dict[int, BaseException] | None = None
         self._options: tuple[object, CallOptions] = (), {}  # with the `turn` that they belong to
 
     @property

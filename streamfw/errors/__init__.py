@@ -303,7 +303,11 @@ class PartialFailure(StreamError):
     """Raise it in a batch handler to fail some elements: ``PartialFailure({index: error})``.
 
     Each of these elements fails as if the handler had raised its error, so ``on_error=``, ``attempts=`` and
-    ``backoff=`` apply. All other elements are acknowledged.
+    ``backoff=`` apply. All other elements are acknowledged, with two exceptions:
+
+    - With ``ordered_by=``, the later elements with the key of a retried element come again with that element.
+    - With ``transactional=True``, the batch is rolled back, and the first error fails all elements. But if that error
+      discards its element, as `Drop` does, the elements without an error run again, and use no attempt.
     """
 
     def __init__(self, errors: Mapping[int, BaseException]) -> None:

@@ -1,17 +1,15 @@
 """Promises about the copies that an outbox and `Tracked` send."""
 
-import sqlite3
-from contextlib import closing
-
 import pytest
 
-from streamfw import App, Backoff, Batch, DeadLetter, Drop, Message, subscriber
+from streamfw import Batch, DeadLetter, Drop, Message
 from streamfw.outbox import Outbox, Tracked
 from streamfw.unit_of_work import after_commit
 from tests.helpers import eventually, pumps_of
 
 from .cell import CELLS, cells, refusal
-from .forms import FORMS, LONG
+from .forms import FORMS
+from .shop import Shop
 
 IN_DATABASES = [
     name for name in CELLS if FORMS[name.partition("-")[0]].server in ("sqlite", "postgres", "mysql")
@@ -19,32 +17,6 @@ IN_DATABASES = [
 ]  # fmt: skip
 # Changes of tables are not published, and the others have a store of their own.
 TRACKABLE = [name for name in CELLS if not name.startswith(("postgres_wal", "stored_"))]
-AT_ONCE = Backoff(first=0.01, max=0.01)
-
-
-class Shop:
-    """A sender with a SQLite store, and a receiver on the broker of the cell."""
-
-    def __init__(self, cell):
-        self.cell, self.name = cell, cell.site.name
-        self.path = cell.site.directory / "sender.db"
-        self.got = []
-
-    def app(self, *handlers, **options):
-        brokers = FORMS[self.cell.form].brokers(self.cell.site) | {"own": f"sqlite:///{self.path}?synchronous=normal"}
-        return App(*handlers, name="shop", brokers=brokers, **options)
-
-    def subscriber(self, **options):
-        source = FORMS[self.cell.form].source(self.cell.site, "main", LONG)
-        order = "key" if self.cell.ordered else None
-        return subscriber(source, group="main", ordered_by=order, backoff=AT_ONCE, **options)
-
-    def sql(self, statement):
-        with closing(sqlite3.connect(self.path, timeout=60, isolation_level=None)) as connection:
-            return connection.execute(statement).fetchall()
-
-    def count(self, table):
-        return self.sql(f"select count(*) from streamfw_{table}")[0][0]
 
 
 @pytest.mark.parametrize("batch", [False, True], ids=["single", "batch"])

@@ -1,12 +1,21 @@
 """Promises about what a handler returns or raises."""
 
 import msgspec
+import pytest
 
-from streamfw import Batch, DeadLetter
+from streamfw import Ack, Batch, DeadLetter, Drop, PartialFailure
 from streamfw.message import ERROR, ERROR_TYPE
 from streamfw.testing.conformance._service import PAUSE
+from streamfw.unit_of_work import after_commit
+from tests.helpers import eventually, pumps_of
 
-from .cell import CELLS, cells
+from .cell import CELLS, cells, refusal
+from .shop import Shop
+
+PUBLISHED_WITH_TRANSACTIONS = [
+    name for name in CELLS if not name.startswith("postgres_wal") and not refusal(name, "transactions")
+]
+WITH_SAVEPOINTS = [name for name in PUBLISHED_WITH_TRANSACTIONS if not name.startswith("kafka")]
 
 
 @cells("mysql_own_rowlock-none")
@@ -97,6 +106,55 @@ async def test_a_transactional_batch_commits_without_the_messages_that_left_it(c
     assert (await cell.until_dead(*stale)).keys() == {*stale}
     assert sorted(cell.results()) == [item.number for item in good]
     assert [len(cell.begins(item)) for item in (*stale, *good)] == [0, 0, 1, 1]
+
+
+@pytest.mark.parametrize("error", [Drop, KeyError])
+@cells("sqlite_lease-none sqlite_lease-key mysql_rowlock-none", among=PUBLISHED_WITH_TRANSACTIONS)
+async def test_discarding_a_part_of_a_transactional_batch_discards_no_other_message(cell, error):
+    shop = Shop(cell)
+
+    @shop.subscriber(transactional=True, batch=Batch(6, wait=0.5), attempts=1, on_error={KeyError: Ack})
+    async def book(numbers: list[int]) -> None:
+        await after_commit(lambda: shop.got.extend(numbers))
+        if unwanted := {place: error() for place, number in enumerate(numbers) if number < 0}:
+            raise PartialFailure(unwanted)
+
+    store = {"store": "own"} if cell.form.startswith("stored_") else {}
+    async with shop.app(book, **store).running():
+        pass
+    async with shop.app().running() as sender:
+        for number in (-1, 2, -3, 4, 5, -6):
+            await sender.publish(shop.name, number, key="a")
+    async with shop.app(book, **store).running() as app:
+        counters = pumps_of(app)[0].counters
+        await eventually(lambda: counters.acked + counters.dropped + counters.dead == 6)
+    assert (shop.got if cell.ordered else sorted(shop.got)) == [2, 4, 5]
+    assert counters.dead == 0
+
+
+@cells("mysql_own_rowlock-none", among=WITH_SAVEPOINTS)
+async def test_a_transaction_commits_once_when_middleware_repeats_its_failed_handler(cell):
+    """The first such transaction has no savepoint, so the message is released and begins another one."""
+    shop = Shop(cell)
+    errors = [KeyError()]
+
+    async def twice(message, call_next):
+        try:
+            return await call_next(message)
+        except KeyError:
+            return await call_next(message)
+
+    @shop.subscriber(transactional=True, attempts=1, middleware=[twice])
+    async def book(number: int) -> None:
+        await after_commit(lambda: shop.got.append(number))
+        if errors:
+            raise errors.pop()
+
+    store = {"store": "own"} if cell.form.startswith("stored_") else {}
+    async with shop.app(book, **store).running() as app:
+        await app.publish(shop.name, 1, key="a")
+        await eventually(lambda: pumps_of(app)[0].counters.acked)
+    assert shop.got == [1]
 
 
 @cells("sqlite_own-key stored_kafka-key stored_rabbit-none")

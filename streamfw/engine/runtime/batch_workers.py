@@ -8,6 +8,9 @@ its messages. It may contain several messages of one lane, in order. If one of t
 lane are retried with it.
 
 If a publish that can never succeed fails a batch, nobody knows which message is at fault. So each is retried alone.
+
+A `PartialFailure` rolls a transactional batch back, and its first error fails all messages. But if that error discards
+its message, the messages that have not failed run again without using an attempt.
 """
 
 from __future__ import annotations
@@ -254,12 +257,13 @@ class BatchWorkerPool(WorkerPool):
     async def _call(self, slot: Slot, good: list[Delivery], batch: MessageBatch) -> list[Outcome]:
         if self.policy.suspects and len(good) == 1:
             self.policy.suspects.discard(good[0].message_id)
+        slot.failed_elements = None
         try:
             result = await (apart(self.call, batch, copy_context()) if self.isolated else self.call(batch))
         except PartialFailure as partial:
             result = partial
         except BaseException as error:
-            return self._all_failed(slot, good, error)
+            return self._raised(slot, good, error)
         try:
             return self._outcomes(good, result)
         except Exception as error:  # wrong indices, or a wrong return value
@@ -297,14 +301,12 @@ class BatchWorkerPool(WorkerPool):
         if isinstance(result, Outcome):
             return [self.policy.outcome(message, result) for message in good]
         if isinstance(result, PartialFailure):
-            wrong = [index for index in result.errors if not 0 <= index < len(good)]
-            if wrong:
-                raise IndexError(f"PartialFailure names the elements {wrong} of a batch of {len(good)}")
+            _check_indices(result.errors, len(good))
             result = [result.errors.get(index) for index in range(len(good))]
         if not isinstance(result, list | tuple) or len(result) != len(good):
             check_awaited(result)
             raise TypeError(
-                f"a batch handler returns None or one outcome an element ({len(good)}), not {result!r:.200}"
+                f"a batch handler returns None or one outcome per element ({len(good)}), not {result!r:.200}"
             )
         for one in result:
             if one is not None and not isinstance(one, BaseException):
@@ -314,17 +316,59 @@ class BatchWorkerPool(WorkerPool):
             ACK if one is None else self.policy.outcome(message, one) for message, one in zip(good, result, strict=True)
         ]
 
-    def _all_failed(self, slot: Slot, good: list[Delivery], error: BaseException) -> list[Outcome]:
+    def _raised(self, slot: Slot, good: list[Delivery], error: BaseException) -> list[Outcome]:
+        """Return the outcomes of a batch whose call has raised `error`."""
+        failed = slot.failed_elements
+        if failed is None:
+            return self._all_failed(slot, good, error)
+        try:
+            _check_indices(failed, len(good))
+        except (IndexError, TypeError) as mistake:
+            return self._all_failed(slot, good, mistake)
+        return self._all_failed(slot, good, error, failed)
+
+    def _all_failed(
+        self, slot: Slot, good: list[Delivery], error: BaseException, failed: dict[int, BaseException] | None = None
+    ) -> list[Outcome]:
+        """`failed`: see `Slot.failed_elements`. `error` then belongs to the first of these elements."""
         if len(good) > 1 and never_succeeds(error):
-            if len(self.policy.suspects) > REMEMBERED:
-                self.policy.suspects.clear()
-            self.policy.suspects.update(message.message_id for message in good)
-        first = self.outcome_of(slot, good[0], error)
-        if first is RELEASE:
+            self._run_alone(good)
+        first = good[min(failed)] if failed else good[0]
+        outcome = self.outcome_of(slot, first, error)
+        if outcome is RELEASE:
             return [RELEASE] * len(good)
+        if failed and isinstance(outcome, Ack | Drop):
+            return self._end_only_failed(good, failed, outcome)
         if isinstance(error, asyncio.CancelledError) and slot.expired:
             error = self.timed_out(slot, error)
-        return [first, *(self.policy.outcome(message, error) for message in good[1:])]
+        return [outcome if message is first else self.policy.outcome(message, error) for message in good]
+
+    def _end_only_failed(
+        self, good: list[Delivery], failed: dict[int, BaseException], outcome_of_first: Outcome
+    ) -> list[Outcome]:
+        """Give each failed element of a transactional batch its own outcome, and let the other messages run again."""
+        first = min(failed)
+        outcomes: list[Outcome] = []
+        waiting_lanes: set[Hashable] = set()
+        for index, message in enumerate(good):
+            if index not in failed:
+                outcome = self.policy.outcome(message, RELEASE)
+            elif message.lane in waiting_lanes:  # the message comes again with its lane, and would fail that batch too
+                self._run_alone([message])
+                outcome = RELEASE
+            elif index == first:
+                outcome = outcome_of_first
+            else:
+                outcome = self.policy.outcome(message, failed[index])
+            if message.lane is not None and not isinstance(outcome, Ack | Drop | DeadLetter):
+                waiting_lanes.add(message.lane)
+            outcomes.append(outcome)
+        return outcomes
+
+    def _run_alone(self, messages: list[Delivery]) -> None:
+        if len(self.policy.suspects) > REMEMBERED:
+            self.policy.suspects.clear()
+        self.policy.suspects.update(message.message_id for message in messages)
 
     def _acknowledge(self, messages: list[Delivery], lanes: dict[Hashable, None]) -> None:
         """Acknowledge a whole batch. The short form of `_settle`."""
@@ -355,3 +399,9 @@ class BatchWorkerPool(WorkerPool):
     def _give_up(self, lanes: Iterable[Hashable]) -> None:
         for lane in lanes:
             self.front(list(self.lanes.table.pop(lane, None) or ()))
+
+
+def _check_indices(indices: Iterable[int], size: int) -> None:
+    wrong = [index for index in indices if not 0 <= index < size]
+    if wrong:
+        raise IndexError(f"PartialFailure names the elements {wrong} of a batch of {size}")

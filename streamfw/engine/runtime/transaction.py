@@ -114,7 +114,12 @@ def in_transaction(
             committed = failure is None  # some transactions commit only when they are left
         except PartialFailure as partial:
             # Everything was rolled back, so no message of the batch may be acknowledged.
-            raise _first_error(partial) from partial
+            failed = _failed_elements(partial)
+            if not failed:
+                raise TypeError("a transactional batch has one outcome: it cannot fail in part") from partial
+            if worker is not None and batch and not shared:
+                worker.failed_elements = failed
+            raise failed[min(failed)] from partial
         except SettleError as error:
             if error is failure:
                 raise
@@ -202,8 +207,10 @@ def _warn_of_returned_error(where: str, error_type: str) -> None:
     logger.warning(f"{text} (logged once)", where, error_type)
 
 
-def _first_error(partial: PartialFailure) -> BaseException:
-    for _, error in sorted(partial.errors.items()):
-        if isinstance(error, BaseException):
-            return error
-    return TypeError("a transactional batch has one outcome: it cannot fail in part")
+def _failed_elements(partial: PartialFailure) -> dict[int, BaseException]:
+    """Return the errors by their indices. An element with `Ack` has not failed, so its writes are still to be made."""
+    return {
+        index: error
+        for index, error in partial.errors.items()
+        if isinstance(error, BaseException) and not isinstance(error, Ack)
+    }

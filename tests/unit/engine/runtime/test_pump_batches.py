@@ -530,6 +530,30 @@ async def test_a_transactional_batch_has_one_outcome(kind: str) -> None:
         assert {s.outcome.args[0][:8] for s in rig.source.settlements} == {"KeyError"}
 
 
+@pytest.mark.parametrize(
+    ("errors", "committed", "dead"),
+    [
+        ({1: Drop()}, [0, 2], []),
+        ({0: Drop(), 2: KeyError()}, [1], [2]),
+        ({0: Ack(), 1: Drop()}, [0, 2], []),
+        ({0: KeyError(), 2: Drop()}, [], [0, 1, 2]),
+        ({0: Ack(), 1: Retry()}, [], [0, 1, 2]),
+        ({0: Ack()}, [], [0, 1, 2]),
+        ({3: Drop()}, [], [0, 1, 2]),
+        ({-1: Drop()}, [], [0, 1, 2]),
+    ],
+)
+async def test_a_rollback_discards_only_the_elements_that_ask_for_it(errors, committed, dead):
+    async def handle(orders: list[Order], connection: Annotated[list[object], UnitConnection()]) -> None:
+        connection.extend(order.id for order in orders)
+        if len(orders) == 3:
+            raise PartialFailure(errors)
+
+    rig = await run_all(handle, prepared(3), in_transaction=True, batch=Batch(3), policy=Policy(1))
+    assert sorted(rig.source.committed) == rig.source.outcomes(Ack) == committed
+    assert rig.source.outcomes(DeadLetter) == dead
+
+
 async def test_one_lost_lease_of_a_batch_leaves_the_others_ours() -> None:
     def lost(deliveries: Sequence[FakeDelivery]) -> SettleError:
         one = next(d for d in deliveries if d.position == 1)
