@@ -40,14 +40,18 @@ def tasks_app() -> str | None:
     return TASKS if has_tasks() else None
 
 
-def app_or_tasks(target: str | None) -> str:
-    """Return `target`, or else `tasks_app`. Without both, the command line is wrong."""
+def app_or_tasks(target: str | None, option: str = "") -> str:
+    """Return `target`, or else `tasks_app`. Without both, the command line is wrong.
+
+    `option` is the option that names the app, if the command does not take the app as an argument.
+    """
     if target is None:
         _set_up()  # shows an error in Django's settings
     if (found := target or tasks_app()) is None:
+        example = f"{option} shop:app".strip()
         raise typer.BadParameter(
-            "name the app, as in shop:app. Only a Django project with our backend in TASKS can leave it out",
-            param_hint="MODULE:APP",
+            f"name the app, as in {example}. Only a Django project with our backend in TASKS can leave it out",
+            param_hint=option or "MODULE:APP",
         )
     return found
 

@@ -30,7 +30,7 @@ def fire(
 
     Exits with 1 if the firing is skipped because of overlap="skip".
     """
-    loaded = load_app(app_or_tasks(app))
+    loaded = load_app(app_or_tasks(app, "--app"))
     if broker is not None:
         loaded.use(broker)
     try:

@@ -148,10 +148,10 @@ def _of_broker(url: str | None, name: str, group: str | None) -> _Groups:
             chosen = [Subscription(name, each) for each in groups if group in (None, each)]
             return _groups(broker, brokers[broker], keeper, chosen)
         names |= {at for at, each in listed if each}
-    raise CommandError(
-        f"no group is known to read {name!r}{near(name, sorted(names))}. For a table, its changes, or an app "
-        "that has not run yet, give --app MODULE:APP"
-    )
+    unknown = f"no group is known to read {name!r}{near(name, sorted(names))}"
+    if not unknown.endswith("?"):
+        unknown += "."
+    raise CommandError(f"{unknown} For a table, its changes, or an app that has not run yet, give --app MODULE:APP")
 
 
 async def _listed(connection: Connection, asked: Sequence[Subscription]) -> set[tuple[str, str]] | None:

@@ -82,7 +82,7 @@ _COUNTERS: Final = (
 
 _GAUGES: Final = (
     ("in_flight", "messages_in_flight", "Messages in this process: ready, running, held."),
-    ("held", "messages_held", "Messages that wait for a retry, or behind one."),
+    ("held", "messages_held", "Messages that wait for a retry or a limit, or behind such a message."),
     ("unstarted", "messages_unstarted", "Due messages that this process has fetched and does not run."),
     ("oldest_seconds", "messages_oldest_seconds", "Seconds since the oldest of the unstarted messages became due."),
     ("prefetch", "prefetch_size", "How many messages it keeps at hand, at present."),

@@ -107,7 +107,7 @@ class Threads:
         elif slot is not None and slot.expired:
             why = " by its timeout"
         logger.warning(
-            "%s: message %s was cancelled%s, but a thread cannot be: its handler is waited for",
+            "%s: message %s was cancelled%s, but its thread cannot be stopped, so the worker waits for that thread",
             where,
             slot.shown_ids(MOST_IDS) if slot is not None else "",
             why,

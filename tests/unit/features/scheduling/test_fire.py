@@ -57,6 +57,7 @@ def test_blocking_code_and_the_command_fire_without_running_the_app(tmp_path, mo
     monkeypatch.setattr(sys.modules[__name__], "app", app, raising=False)
     assert ".nightly@" in SyncApp(app).fire(report)
     assert not app.snapshot().subscribers[0].running
+    assert "--app shop:app" in CliRunner().invoke(make_program(), ["fire", "report"]).output
     skipped = CliRunner().invoke(make_program(), ["fire", "report", "--app", f"{__name__}:app"])
     assert (skipped.exit_code, "unfinished" in skipped.output) == (1, True)
 

@@ -338,7 +338,7 @@ async def test_a_timeout_counts_when_the_thread_has_ended(caplog: pytest.LogCapt
         await eventually(lambda: counters.settled == 1)
         (reason,) = await letters(app, "orders.dead")
     assert reason.startswith("TimeoutError")
-    assert "cannot be: its handler is waited for" in caplog.text
+    assert "cannot be stopped, so the worker waits for that thread" in caplog.text
 
 
 async def test_waiting_for_a_thread_is_not_the_handlers_time() -> None:
