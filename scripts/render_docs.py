@@ -563,10 +563,12 @@ Most commands use the broker of the [configuration](configuration.md). Two optio
 - `--broker URL` replaces the configured broker.
 - `--app MODULE:APP` uses the brokers and queues of an app.
 
-If you give both, the command works on the app's queues, but changes only the broker at that URL.
+If you give both, the command works on the app's queues at that URL. `fire`, `pause` and `resume` still use the app's
+store.
 
 The usage lines below leave out these two options. If a line shows the argument `MODULE:APP`, the command has no
 `--app`, and takes `--broker` only if the line shows that too. {neither} take neither option.
+`postgres wal` and `postgres reshard` need `--app`. So does `fire`, except in a Django project with tasks.
 
 Where a command has them, `--json` prints JSON, `--yes` skips the confirmation, and `--plan` prints the SQL without
 running it.
