@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 from streamfw.errors import PartialFailure
+from streamfw.errors.elements import check_indices
 from streamfw.message import MessageBatch
 from streamfw.outcome import Ack, Outcome, as_outcome
 
@@ -24,6 +25,7 @@ async def noting_successes(
     try:
         result = await call()
     except PartialFailure as partial:  # with places in the whole batch
+        check_indices(partial.errors, len(ids))
         done += [one for place, one in handled.items() if place not in partial.errors]
         raise
     except Ack:
@@ -31,7 +33,8 @@ async def noting_successes(
         raise
     if isinstance(message, MessageBatch) and isinstance(result, list | tuple):
         outcomes: Sequence[object] = result
-        done += [one for place, one in handled.items() if place < len(outcomes) and _is_ack(outcomes[place])]
+        if len(outcomes) == len(ids):  # otherwise the worker fails the whole batch
+            done += [one for place, one in handled.items() if _is_ack(outcomes[place])]
     elif _is_ack(result):
         done += handled.values()
     return result

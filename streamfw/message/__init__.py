@@ -335,7 +335,8 @@ class MessageBatch:
         """
         kept = [index for index in range(len(self.messages)) if index not in indices]
         rest = MessageBatch([self.messages[i] for i in kept], [self.values[i] for i in kept])
-        rest.unit, rest.kept = self.unit, kept
+        rest.unit = self.unit
+        rest.kept = kept if self.kept is None else [self.kept[i] for i in kept]
         return rest
 
 

@@ -20,9 +20,11 @@ from __future__ import annotations
 
 from asyncio import CancelledError
 from collections.abc import Awaitable, Callable, Sequence
+from copy import copy
 from typing import Any, TypeAlias
 
 from streamfw.errors import PartialFailure
+from streamfw.errors.elements import check_indices
 from streamfw.errors.endings import ends_app
 from streamfw.message import MessageBatch, Outgoing
 from streamfw.outcome import as_outcome
@@ -98,11 +100,12 @@ async def _call_for_rest(inner: Next, batch: MessageBatch, rest: MessageBatch) -
     if not kept:
         return None
     transactional = batch.unit is not None  # it has one outcome
+    fresh = copy(rest)
+    fresh.kept = None  # the next middleware's indices refer to the batch that it gets
     try:
-        result = await inner(rest)
+        result = await inner(fresh)
     except PartialFailure as partial:
-        if not all(0 <= index < len(kept) for index in partial.errors):
-            raise
+        check_indices(partial.errors, len(kept))
         raise PartialFailure({kept[index]: error for index, error in partial.errors.items()}) from partial
     except BaseException as error:
         if transactional or isinstance(error, CancelledError) or ends_app(error):

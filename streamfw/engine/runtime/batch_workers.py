@@ -25,6 +25,7 @@ from streamfw.brokerkit.signal import Signal
 from streamfw.codec import KeyedDecoder, decoded, undecoded
 from streamfw.contracts.slot import TURN
 from streamfw.errors import CodecUnavailable, PartialFailure
+from streamfw.errors.elements import check_indices
 from streamfw.errors.publishes import never_succeeds
 from streamfw.errors.unawaited import check_awaited
 from streamfw.message import MessageBatch
@@ -301,7 +302,7 @@ class BatchWorkerPool(WorkerPool):
         if isinstance(result, Outcome):
             return [self.policy.outcome(message, result) for message in good]
         if isinstance(result, PartialFailure):
-            _check_indices(result.errors, len(good))
+            check_indices(result.errors, len(good))
             result = [result.errors.get(index) for index in range(len(good))]
         if not isinstance(result, list | tuple) or len(result) != len(good):
             check_awaited(result)
@@ -322,9 +323,11 @@ class BatchWorkerPool(WorkerPool):
         if failed is None:
             return self._all_failed(slot, good, error)
         try:
-            _check_indices(failed, len(good))
+            check_indices(failed, len(good))
         except (IndexError, TypeError) as mistake:
             return self._all_failed(slot, good, mistake)
+        if isinstance(error, Drop) and slot.left is None:  # the policy would report a drop that may have to wait
+            return self._end_only_failed(good, failed, None)
         return self._all_failed(slot, good, error, failed)
 
     def _all_failed(
@@ -344,7 +347,7 @@ class BatchWorkerPool(WorkerPool):
         return [outcome if message is first else self.policy.outcome(message, error) for message in good]
 
     def _end_only_failed(
-        self, good: list[Delivery], failed: dict[int, BaseException], outcome_of_first: Outcome
+        self, good: list[Delivery], failed: dict[int, BaseException], outcome_of_first: Outcome | None
     ) -> list[Outcome]:
         """Give each failed element of a transactional batch its own outcome, and let the other messages run again."""
         first = min(failed)
@@ -352,11 +355,11 @@ class BatchWorkerPool(WorkerPool):
         waiting_lanes: set[Hashable] = set()
         for index, message in enumerate(good):
             if index not in failed:
-                outcome = self.policy.outcome(message, RELEASE)
+                outcome = self.policy.outcome(message, NotYet(0.0))
             elif message.lane in waiting_lanes:  # the message comes again with its lane, and would fail that batch too
                 self._run_alone([message])
-                outcome = RELEASE
-            elif index == first:
+                outcome = NotYet(0.0)
+            elif index == first and outcome_of_first is not None:
                 outcome = outcome_of_first
             else:
                 outcome = self.policy.outcome(message, failed[index])
@@ -399,9 +402,3 @@ class BatchWorkerPool(WorkerPool):
     def _give_up(self, lanes: Iterable[Hashable]) -> None:
         for lane in lanes:
             self.front(list(self.lanes.table.pop(lane, None) or ()))
-
-
-def _check_indices(indices: Iterable[int], size: int) -> None:
-    wrong = [index for index in indices if not 0 <= index < size]
-    if wrong:
-        raise IndexError(f"PartialFailure names the elements {wrong} of a batch of {size}")

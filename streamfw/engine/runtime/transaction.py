@@ -27,6 +27,10 @@ logger = logging.getLogger("streamfw")
 Begin: TypeAlias = Callable[[Sequence[Any]], AbstractAsyncContextManager[UnitOfWork]]
 TOO_OFTEN = 3  # broken transactions of one message
 CONFLICTS = 100  # the same for conflicts with other transactions
+_NOTHING_FAILED = (
+    "a PartialFailure has rolled back a transactional batch, but names no failed element. To commit the batch, return. "
+    "To discard an element, give it Drop()"
+)
 _OWN_COMMIT = (
     "%s: its handler says begin or commit, which does nothing: its writes are committed with the end of its message. "
     "Remove that, or use a savepoint"
@@ -116,7 +120,7 @@ def in_transaction(
             # Everything was rolled back, so no message of the batch may be acknowledged.
             failed = _failed_elements(partial)
             if not failed:
-                raise TypeError("a transactional batch has one outcome: it cannot fail in part") from partial
+                raise TypeError(_NOTHING_FAILED) from partial
             if worker is not None and batch and not shared:
                 worker.failed_elements = failed
             raise failed[min(failed)] from partial

@@ -12,7 +12,9 @@ import pytest
 from streamfw import App, Message, MessageBatch, PartialFailure, subscriber
 from streamfw.engine.runtime.batch_workers import BatchWorkerPool
 from streamfw.errors import BrokerRefused, LeaseLost, SettleError
+from streamfw.inbox import Inbox
 from streamfw.outcome import Ack, Backoff, DeadLetter, Drop, Outcome, Policy, Retry
+from streamfw.testing import TestApp
 from streamfw.vocabulary.declaration import Batch
 from streamfw.vocabulary.middleware import Next
 from streamfw.vocabulary.parameters import UnitConnection
@@ -552,6 +554,68 @@ async def test_a_rollback_discards_only_the_elements_that_ask_for_it(errors, com
     rig = await run_all(handle, prepared(3), in_transaction=True, batch=Batch(3), policy=Policy(1))
     assert sorted(rig.source.committed) == rig.source.outcomes(Ack) == committed
     assert rig.source.outcomes(DeadLetter) == dead
+
+
+async def without_first(batch: MessageBatch, call_next: Next) -> object:
+    return await call_next(batch.without([0]))
+
+
+async def without_first_twice(batch: MessageBatch, call_next: Next) -> object:
+    return await call_next(batch.without([0]).without([0]))
+
+
+@pytest.mark.parametrize(
+    ("middleware", "index", "dead"),
+    [
+        ([without_first_twice], 1, [3]),
+        ([without_first, without_first], 1, [3]),
+        ([without_first, without_first_twice], 0, [3]),
+        ([without_first], 3, [0, 1, 2, 3]),  # the handler has no such element
+    ],
+)
+async def test_a_failure_reaches_its_own_message_after_others_were_removed(middleware, index, dead):
+    @subscriber("orders", batch=Batch(4, wait=5.0), middleware=middleware, attempts=1)
+    async def ship(orders: list[int]) -> None:
+        raise PartialFailure({index: DeadLetter("out of tea")})
+
+    async with App(ship, broker="memory://").running() as app:
+        await app.publish_many("orders", [0, 1, 2, 3])
+        await eventually(lambda: pumps_of(app)[0].counters.settled == 4)
+        letters = await app.connection("default").dead_letters("orders.dead")
+        assert [int(letter.body) for letter in await letters.list()] == dead
+
+
+@pytest.mark.parametrize("mistake", [PartialFailure({7: ValueError()}), [None]], ids=["index", "length"])
+async def test_an_inbox_marks_nothing_if_the_outcomes_do_not_fit_the_batch(mistake):
+    seen = []
+
+    @subscriber("orders", batch=Batch(2, wait=5.0), middleware=[Inbox()], backoff=Backoff(first=0))
+    async def ship(orders: list[int]) -> Any:
+        seen.extend(orders)
+        if len(seen) > 2:
+            return None
+        if isinstance(mistake, PartialFailure):
+            raise mistake
+        return mistake
+
+    async with App(ship, name="shop", broker="memory://").running() as app:
+        await app.publish_many("orders", [7, 8])
+        await eventually(lambda: pumps_of(app)[0].counters.acked == 2)
+    assert sorted(seen) == [7, 7, 8, 8]
+
+
+async def test_an_element_that_comes_again_with_its_key_is_dropped_once(tmp_path):
+    @subscriber("orders", transactional=True, ordered_by="key", batch=Batch(3))
+    async def ship(orders: list[int]) -> None:
+        if 2 in orders:
+            raise PartialFailure({orders.index(2): Drop()})
+
+    app = App(ship, name="shop", brokers={"default": "memory://", "db": f"sqlite:///{tmp_path}/shop.db"}, store="db")
+    async with TestApp(app) as tb:
+        await app.publish_many("orders", [1, 2, 3], key="a")
+        await tb.settle()
+        tb.assert_acked(ship, times=2)
+        tb.assert_dropped(ship, times=1)
 
 
 async def test_one_lost_lease_of_a_batch_leaves_the_others_ours() -> None:
