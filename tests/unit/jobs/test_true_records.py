@@ -57,7 +57,7 @@ async def test_the_log_names_what_has_cancelled_a_thread(timeout, why, caplog):
             await eventually(began.is_set)
             if why == "with its job":
                 await jobs.cancel(id)
-            await eventually(lambda: "a thread cannot be" in caplog.text)
+            await eventually(lambda: "its thread cannot be" in caplog.text)
         finally:
             may_end.set()
     assert f"was cancelled {why}, but" in caplog.text
