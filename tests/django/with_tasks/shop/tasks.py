@@ -75,7 +75,7 @@ def needs(file):
 
 @task
 def late():
-    while "a thread cannot be" not in Path("worker.log").read_text():
+    while "its thread cannot be" not in Path("worker.log").read_text():
         time.sleep(0.01)
     return "too late"
 
