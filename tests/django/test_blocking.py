@@ -17,7 +17,8 @@ def with_cases(project: Project) -> Project:
     return project
 
 
-@pytest.mark.parametrize("kind", ["sqlite", "postgres", pytest.param("mysql", marks=pytest.mark.soak)])
+@pytest.mark.soak_for(kind=["postgres", "mysql"])
+@pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_under_djangos_runner(make_project: Callable[[str], Project], kind: str) -> None:
     live = ["--exclude-tag", "live"] if kind == "sqlite" else []  # SQLite's test database is in memory
     output = with_cases(make_project(kind)).manage("test", "--noinput", *live, "shop.of_testcase")

@@ -92,7 +92,7 @@ note.using(queue_name="held").enqueue("paused")
 """
 
 
-@pytest.mark.soak_for(kind=["postgres", "mysql"], workers=["2"])  # another database, and several processes
+@pytest.mark.soak_for(kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("workers", ["1", "2"])
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_it_does_what_is_due_and_exits(make_project: Callable[[str], Project], kind: str, workers: str) -> None:

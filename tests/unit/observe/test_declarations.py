@@ -67,6 +67,7 @@ def run(monkeypatch, tmp_path):
     monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COLUMNS", "250")
+    monkeypatch.setattr(ship, "__module__", "declared_shop")  # `check` parses the whole package of a handler
 
     def run(command, *arguments, **options):
         module = ModuleType("declared_shop")
