@@ -86,6 +86,7 @@ class Service:
     async def start(self) -> None:
         with self._log.open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
+                "env", "--default-signal=HUP",  # in a soak under `nohup`, the service would ignore its reloads
                 sys.executable, "-m", "streamfw.cli", "run", "service:app", "--workers", "2", *self.options,
                 cwd=self.directory, env=self._environ, stdin=asyncio.subprocess.DEVNULL, stdout=log, stderr=log,
             )  # fmt: skip
