@@ -1,5 +1,6 @@
 """The cells of the conformance kit on our forms, and which of them `make test` runs."""
 
+import base64
 import os
 import re
 from functools import cached_property
@@ -93,6 +94,9 @@ class Cell(_cell.Cell):
         return items
 
     async def letters(self, beside=False):
+        if "_own" in self.form and not beside:
+            stored = await self.dead_letters()
+            return {self.item_of(letter.body or _payload_of(letter)): letter for letter in await stored.list()}
         if not beside:
             return await super().letters()
         stored = await self.client.connection(BESIDE).dead_letters(f"{BESIDE}.dead")
@@ -112,3 +116,11 @@ class Cell(_cell.Cell):
         if words := refusal(self.name, feature):
             assert_refused(Service(self.plan(**options), None).app, words)
         return bool(words)
+
+
+def _payload_of(letter):
+    """A row that is too large is never read as a body. Its dead letter has the payload only in the copy of the row."""
+    payload = msgspec.json.decode(letter.headers["streamfw-row"])["payload"]
+    if isinstance(payload, dict):
+        return base64.b64decode(payload["base64"])
+    return bytes.fromhex(payload.removeprefix("\\x"))

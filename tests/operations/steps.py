@@ -296,6 +296,8 @@ class History(RuleBasedStateMachine):
         self.model.sets[id] = [Entry(f"{id}.{place}", key, act) for place, act in enumerate(members)]
         for entry in self.model.sets[id]:
             self._published(entry, None)
+            if self.world.has_store:  # a member passes the outbox, and its age begins when it reaches the broker
+                entry.due = (entry.due[0], math.inf)
 
     @step(pick=picks)
     async def cancel_job(self, pick):
