@@ -1,8 +1,10 @@
-"""The cells of the conformance kit on our forms, and which of them `make test` runs."""
+"""The cells of the conformance kit on our forms, and which of them a test runs in."""
 
 import base64
 import os
 import re
+import zlib
+from collections import defaultdict
 from functools import cached_property
 from pathlib import Path
 
@@ -18,6 +20,7 @@ from .forms import FORMS, ONLY_PROMISES, REFUSED, Site
 from .service import BESIDE, Plan, Service
 
 _PATIENCE = float(os.environ.get("TEST_PATIENCE", PATIENCE))
+_ROTATION = os.environ.get("TEST_ROTATION", "0")
 _UPSERT = "insert into item values ($1, $2, $3) on conflict (key) do update set number = $2, act = $3"
 _URLS = {
     "memory": "memory://",
@@ -38,16 +41,43 @@ PROMISING = [name for name in ALL if not refusal(name, "order")]
 CELLS = [name for name in PROMISING if name.partition("-")[0] not in ONLY_PROMISES]
 MORTAL = [name for name in CELLS if not name.startswith("memory")]  # their messages outlive a process
 ORDERED = [name for name in CELLS if name.endswith("-key")]
-SLICE = set()
+NAMED = set()
 
 
-def cells(in_slice, among=CELLS):
-    """Run a test in these cells. `make test` runs those that `in_slice` names, in one worker with one fork server."""
-    chosen, lane = set(in_slice.split()), pytest.mark.xdist_group("guarantees")
-    assert chosen <= set(among), chosen
-    SLICE.update(chosen)
-    params = [pytest.param(name, marks=lane if name in chosen else pytest.mark.soak) for name in among]
-    return pytest.mark.parametrize("cell_name", params)
+def broker_of(name):
+    return FORMS[name.partition("-")[0]].server.removesuffix("_cluster")
+
+
+def cells(named, among=CELLS):
+    """Run a test in the `named` cells. The matrix adds some of `among`; see `rotated`."""
+
+    def parametrize(test):
+        return pytest.mark.parametrize("cell_name", cases_of(test.__name__, named.split(), among))(test)
+
+    return parametrize
+
+
+def cases_of(test_name, named, among):
+    assert set(named) <= set(among), named
+    NAMED.update(named)
+    repetitions = [name for name in rotated(test_name, named, among) if name not in named]
+    return [*named, *(pytest.param(name, marks=pytest.mark.soak) for name in repetitions)]
+
+
+def rotated(test_name, named, among):
+    """Return one cell for each broker and order. The forms take turns from test to test, unless one is named."""
+    if _ROTATION == "all":
+        return among
+    alternatives = defaultdict(list)
+    for name in among:
+        alternatives[broker_of(name), name.partition("-")[2]].append(name)
+
+    chosen = []
+    for (_, order), names in alternatives.items():
+        turn = zlib.crc32(test_name.encode()) + int(_ROTATION) + (order == "key")
+        choices = [name for name in names if name in named] or names
+        chosen.append(choices[turn % len(choices)])
+    return chosen
 
 
 def plan_of(name, site=None, /, **given):

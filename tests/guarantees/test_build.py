@@ -6,8 +6,8 @@ from streamfw import Publisher
 from streamfw.observe.promises import PROMISES, exceptions_of
 from streamfw.testing.conformance._cell import subscription_of
 
-from . import test_crashes, test_order, test_outcomes, test_promises, test_sharing, test_waiting  # noqa: F401, they fill SLICE
-from .cell import ALL, PROMISING, SLICE, assert_refused, plan_of, refusal
+from . import test_crashes, test_order, test_outcomes, test_promises, test_sharing, test_waiting  # noqa: F401, they fill NAMED
+from .cell import ALL, PROMISING, NAMED, assert_refused, plan_of, refusal
 from .forms import FORMS, ONLY_PROMISES
 from .service import Service
 
@@ -26,7 +26,7 @@ def test_build_reports_all_mistakes_together(name):
 
 
 def test_the_slice_has_every_form():
-    assert {name.partition("-")[0] for name in SLICE} == FORMS.keys() - ONLY_PROMISES
+    assert {name.partition("-")[0] for name in NAMED} == FORMS.keys() - ONLY_PROMISES
 
 
 @pytest.mark.parametrize("name", PROMISING)

@@ -4,12 +4,22 @@ import pytest
 
 from streamfw.testing.conformance import PromiseConformance
 
-from .cell import PROMISING, cells
+from .cell import PROMISING, broker_of, cases_of
 from .conftest import running_cell
 from .refusing import refusing
 
-# The cells that `make test` runs. With `--soak`, each test runs in all cells.
-IN_SLICE = {
+# Outside the matrix, each promise runs once on every broker: in a cell of `_NAMED`, or else on the default form.
+_DEFAULT_FORMS = [
+    "memory",
+    "sqlite_lease",
+    "postgres_lease",
+    "mysql_lease",
+    "kafka_plain",
+    "rabbit_quorum",
+    "redis",
+    "nats",
+]
+_NAMED = {
     "test_at_least_once": "postgres_rowlock-none mysql_lease-key nats-key",
     "test_a_crash_counts_as_an_attempt": "sqlite_own-none postgres_advisory-key",
     "test_a_killer_takes_no_other_with_it": "rabbit_quorum-key redis-none",
@@ -49,11 +59,18 @@ _AMONG = {
 
 def _cells_of(name):
     among = _MORTAL if getattr(PromiseConformance, name).check.kills else PROMISING
-    return cells(IN_SLICE.get(name, ""), _AMONG.get(name, among))
+    among = _AMONG.get(name, among)
+    named = _NAMED.get(name, "").split()
+    order = named[0].partition("-")[2] if named else "none"
+    for form in _DEFAULT_FORMS:
+        cell = f"{form}-{order}"
+        if cell in among and broker_of(cell) not in map(broker_of, named):
+            named.append(cell)
+    return cases_of(name, named, among)
 
 
 _CELLS = {name: _cells_of(name) for name in dir(PromiseConformance) if name.startswith("test_")}
-assert IN_SLICE.keys() | _AMONG.keys() <= _CELLS.keys()
+assert _NAMED.keys() | _AMONG.keys() <= _CELLS.keys()
 
 
 @pytest.mark.soak_for(how="move")
@@ -62,7 +79,7 @@ class TestPromises(PromiseConformance):
     patience = 60.0
 
     def pytest_generate_tests(self, metafunc):
-        metafunc.parametrize(*_CELLS[metafunc.function.__name__].args)
+        metafunc.parametrize("cell_name", _CELLS[metafunc.function.__name__])
 
     @pytest.fixture
     async def cell(self, cell_name, site, fork, request):
