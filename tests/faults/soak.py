@@ -1,12 +1,11 @@
-"""``make soak``: the fault suites in rounds, then a sample of the tests marked `soak`, `make fuzz` and `make lowest`.
+"""``make soak``: the fault suites, in rounds.
 
 Each round is written to docs/reliability/results.json at once, and `make docs` renders the page from that file. A round
 that has passed does not run again while the packages' source stays the same, so the same command resumes a soak.
 A round that fails ends its suite, and its directory is kept. The other suites still run, and the exit code is 1.
-Failures stay in the results for good. Several soaks may run at once.
 
-After a fix in a broker's package, repeat that broker's suites with --only. After a fix in the core, run --part 0.1.
-If such a repeat is shorter than the run before it, the page shows both.
+After a fix, repeat the suites that run the changed code with --only. The page names them. Without --only, a soak on a
+changed source replaces all results.
 """
 
 from __future__ import annotations
@@ -14,7 +13,6 @@ from __future__ import annotations
 import argparse
 import os
 import sqlite3
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -26,10 +24,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.faults.soak_origin import ROOT, Origin, here, is_in_history
+from tests.faults.soak_origin import ROOT, here
 from tests.faults.soak_results import Results, Run
-from tests.faults.soak_sizes import SIZES
-from tests.faults.soak_suites import CHECKS, SUITES, Suite
+from tests.faults.soak_suites import SUITES, Suite
 from tests.services._homes import noting_versions, run_directory
 
 RESULTS = ROOT / "docs" / "reliability" / "results.json"
@@ -38,36 +35,50 @@ COMMAND = [sys.executable, "-m", "tests.faults.soak"]
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A suite that is to reach `rounds` rounds, of about `seconds` each."""
+    """A suite and its run so far."""
 
     suite: Suite[Any]
     run: Run
-    rounds: int
-    seconds: float
 
     @property
-    def seconds_left(self) -> float:
-        return max(0, self.rounds - len(self.run.rounds)) * self.seconds
+    def seconds_left(self) -> int:
+        return (self.suite.rounds - len(self.run.rounds)) * self.suite.seconds
 
 
-def _job(suite: Suite[Any], results: Results, origin: Origin, arguments: argparse.Namespace) -> Job:
-    size, record = SIZES[suite.name], results.latest(suite.name)
-    run = Run(suite.what, origin, arguments.seed, size.rounds)
-    run.follow(record, arguments.restart)
-    rounds = max(1, round((size.large if arguments.large else size.rounds) * arguments.part))
-    return Job(suite, run, rounds, statistics.mean(record.get("seconds") or [size.seconds]))
+def _unfinished_jobs(results: Results, arguments: argparse.Namespace) -> list[Job]:
+    origin = here()
+    jobs = []
+    for suite in SUITES:
+        if arguments.only and suite.name not in arguments.only:
+            continue
+        run = Run(suite.what, origin, arguments.seed, suite.rounds)
+        if not arguments.restart:
+            run.resume(results.latest(suite.name))
+        if len(run.rounds) < suite.rounds:
+            jobs.append(Job(suite, run))
+    return jobs
+
+
+def _print_plan(together: Sequence[Job], alone: Sequence[Job], at_once: int) -> None:
+    for job in (*together, *alone):
+        print(f"{job.suite.name}: {len(job.run.rounds)} of {job.suite.rounds} rounds done, {job.suite.seconds} s each")
+
+    shared = [job.seconds_left for job in together]
+    seconds = max([sum(shared) / at_once, *shared])
+    seconds += sum(job.seconds_left for job in alone)
+    print(f"minutes left: {seconds / 60:.0f}")
 
 
 def _run_here(job: Job, results: Results) -> bool:
     """Run the rounds that have not passed yet, up to the first that fails. Return whether all have passed."""
-    suite, run = job.suite, job.run
+    suite = job.suite
+    run = job.run
     if suite.uses_sqlite:
         run.servers.add(f"SQLite {sqlite3.sqlite_version}")
-    for number in range(len(run.rounds), job.rounds):
-        began, title = time.monotonic(), f"{suite.name} {number + 1}/{job.rounds}"
+    for number in range(len(run.rounds), suite.rounds):
+        began = time.monotonic()
+        title = f"{suite.name} {number + 1}/{suite.rounds}"
         directory = Path(tempfile.mkdtemp(prefix=f"streamfw-soak-{suite.name}-{number}-"))
-        run.began()
-        results.store(suite.name, run)
         with noting_versions() as versions:
             try:
                 with suite.server(run_directory(f"soak-{suite.name}-{os.getpid()}")) as server:
@@ -99,8 +110,7 @@ def _is_interruption(error: BaseException | None) -> bool:
 
 def _run_side_by_side(jobs: Sequence[Job], arguments: argparse.Namespace) -> list[str]:
     """Run each job in a process of its own, the longest first. Return the names of those that failed."""
-    options = ["--seed", str(arguments.seed), "--part", str(arguments.part)]
-    options += [f"--{flag}" for flag in ("large", "restart") if getattr(arguments, flag)]
+    options = ["--seed", str(arguments.seed)]
     names = [job.suite.name for job in sorted(jobs, key=lambda job: -job.seconds_left)]
     threads = ThreadPoolExecutor(arguments.at_once)
     try:
@@ -114,41 +124,34 @@ def _arguments(words: Sequence[str] | None, names: Sequence[str]) -> argparse.Na
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("--only", choices=names, metavar="SUITE", nargs="+", action="extend", help=f"of {', '.join(names)}")
-    add("--part", type=float, default=1.0, help="this share of each fault suite's rounds, but at least one round")
-    add("--large", action="store_true", help="the larger numbers of rounds, and all marked tests")
     add("--at-once", type=int, default=1, metavar="N", help="run N suites at a time, the longest first")
     add("--seed", type=int, default=1)
-    add("--restart", action="store_true", help="forget the rounds that passed, but not the failures")
+    add("--restart", action="store_true", help="forget the recorded rounds and failures of these suites")
     add("--plan", action="store_true", help="run nothing, and print what is left to do")
     arguments = parser.parse_args(words)
-    if not 0 < arguments.part <= 1:
-        parser.error("--part must be above 0 and at most 1, such as 0.1")
     if arguments.at_once < 1:
         parser.error("--at-once must be at least 1")
     return arguments
 
 
 def main(words: Sequence[str] | None = None) -> int:
-    suites = {suite.name: suite for suite in (*SUITES, *CHECKS)}
-    arguments = _arguments(words, list(suites))
-    names = arguments.only or (suites if arguments.part == 1 else [suite.name for suite in SUITES])
-    results, origin = Results(RESULTS), here()
-    jobs = [_job(suites[name], results, origin, arguments) for name in dict.fromkeys(names)]
-    jobs = [job for job in jobs if len(job.run.rounds) < job.rounds]
+    arguments = _arguments(words, [suite.name for suite in SUITES])
+    results = Results(RESULTS)
+    jobs = _unfinished_jobs(results, arguments)
     together = [job for job in jobs if arguments.at_once > 1 and not job.suite.alone]
+    alone = [job for job in jobs if job not in together]
     if arguments.plan:
-        for job in jobs:
-            print(f"{job.suite.name}: {len(job.run.rounds)} of {job.rounds} rounds done, {job.seconds:.0f} s each")
-        shared = [job.seconds_left for job in together]
-        seconds = max([sum(shared) / arguments.at_once, *shared])
-        seconds += sum(job.seconds_left for job in jobs if job not in together)
-        print(f"minutes left: {seconds / 60:.0f}")
+        _print_plan(together, alone, arguments.at_once)
         return 0
-    results.note_missing_commits(is_in_history)
+
+    # Stored first, so that an interrupted run shows no figures of the run before it.
+    for job in jobs:
+        results.store(job.suite.name, job.run)
+
     try:
         failed = _run_side_by_side(together, arguments)
-        for job in jobs:
-            if job not in together and not _run_here(job, results):
+        for job in alone:
+            if not _run_here(job, results):
                 failed.append(job.suite.name)
     except KeyboardInterrupt:
         print("interrupted: the same command without --restart continues", file=sys.stderr)

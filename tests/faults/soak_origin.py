@@ -45,9 +45,5 @@ def source_digest(root: Path) -> str:
     return digest.hexdigest()[:12]
 
 
-def is_in_history(commit: str) -> bool:
-    return _git("merge-base", "--is-ancestor", commit.removesuffix(CHANGED), "HEAD").returncode == 0
-
-
 def _git(*words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(["git", *words], cwd=ROOT, capture_output=True, text=True, check=False)

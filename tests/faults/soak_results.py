@@ -7,8 +7,6 @@ import json
 import os
 import platform
 import re
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
@@ -50,87 +48,68 @@ def short(error: BaseException) -> str:
     return line if len(line) <= _LONGEST_ERROR else line[: _LONGEST_ERROR - 1] + "…"
 
 
+def _now() -> str:
+    return datetime.now(UTC).isoformat()
+
+
 @dataclass(slots=True)
 class Run:
-    """The rounds of a suite that have passed on one source. `planned` is their number in a complete run.
+    """The rounds of a suite on one source. `planned` is their number in a complete run.
 
-    `rounds` has their counts, and `seconds` their durations. `failures` has those of all earlier runs too.
-    `earlier` is the record of a run on an earlier source: the latest complete one, or else the longest.
-    `interrupted` counts the rounds on this source that began, and neither passed nor failed. One of them may have hung.
+    `rounds` has the counts of those that passed, and `seconds` their durations.
     """
 
     what: str
     origin: Origin
     seed: int
     planned: int
+    began: str = field(default_factory=_now)
     rounds: list[Counts] = field(default_factory=list)
     seconds: list[int] = field(default_factory=list)
     commits: list[str] = field(default_factory=list)
     machines: list[str] = field(default_factory=list)
     servers: set[str] = field(default_factory=set)
     failures: list[dict[str, Any]] = field(default_factory=list)
-    earlier: dict[str, Any] | None = None
-    interrupted: int = 0
 
-    def follow(self, record: dict[str, Any], restart: bool = False) -> None:
-        """Continue the suite's record if it has the same source, scenario and seed. Its failures stay in any case."""
+    def resume(self, record: dict[str, Any]) -> None:
+        """Continue the suite's record if it has the same source, scenario and seed."""
         if not record:
             return
-        self.failures, self.earlier = record["failures"], record["earlier"]
-        if record["source"] == self.origin.source:
-            self.interrupted = record.get("interrupted", 0)
-        if not restart and (record["source"], record["what"], record["seed"]) == (
-            self.origin.source,
-            self.what,
-            self.seed,
-        ):
-            self.rounds, self.seconds = record["rounds"], record["seconds"]
-            self.commits, self.machines, self.servers = record["commits"], record["machines"], set(record["servers"])
-        elif record["source"] != self.origin.source:
-            kept = len(self.earlier["rounds"]) if self.earlier else 1
-            if record["complete"] or len(record["rounds"]) >= kept:
-                self.earlier = {key: value for key, value in record.items() if key not in ("earlier", "failures")}
+        if (record["source"], record["what"], record["seed"]) != (self.origin.source, self.what, self.seed):
+            return
 
-    def began(self) -> None:
-        """Note that the next round begins. The round counts as interrupted until it has passed or failed."""
-        self.commits = list(dict.fromkeys([*self.commits, self.origin.commit]))
-        self.machines = list(dict.fromkeys([*self.machines, self.origin.machine]))
-        self.interrupted += 1
+        self.began = record["began"]
+        self.rounds = record["rounds"]
+        self.seconds = record["seconds"]
+        self.commits = record["commits"]
+        self.machines = record["machines"]
+        self.servers = set(record["servers"])
+        self.failures = record["failures"]
 
     def passed(self, counts: Counts, seconds: float) -> None:
-        self.interrupted -= 1
         self.rounds.append(counts)
         self.seconds.append(round(seconds))
 
     def failed(self, error: BaseException) -> None:
-        """Note that the next round has failed."""
-        self.interrupted -= 1
-        where = {"commit": self.origin.commit, "source": self.origin.source, "seed": self.seed, "date": _today()}
-        self.failures.append({"round": len(self.rounds) + 1, "error": short(error), **where})
+        """Note that the next round has failed. The note stays if that round passes at a second try."""
+        self.failures.append({"round": len(self.rounds) + 1, "error": short(error)})
 
     def record(self) -> dict[str, Any]:
         return {
             "what": self.what,
             "source": self.origin.source,
-            "commits": self.commits,
-            "machines": self.machines,
+            "commits": list(dict.fromkeys([*self.commits, self.origin.commit])),
+            "machines": list(dict.fromkeys([*self.machines, self.origin.machine])),
             "seed": self.seed,
             "planned": self.planned,
-            "complete": len(self.rounds) >= self.planned,
-            "earlier": self.earlier,
-            "date": _today(),
+            "began": self.began,
             "python": platform.python_version(),
             "servers": sorted(self.servers),
             "failures": self.failures,
-            "interrupted": self.interrupted,
             "rounds": self.rounds,
             "seconds": self.seconds,
             "total": summed(self.rounds),
         }
-
-
-def _today() -> str:
-    return datetime.now(UTC).date().isoformat()
 
 
 class Results:
@@ -142,7 +121,7 @@ class Results:
     def _read(self) -> dict[str, Any]:
         if self._path.exists():
             return json.loads(self._path.read_text())
-        return {"schema": 2, "suites": {}, "missing_commits": []}
+        return {"schema": 3, "suites": {}}
 
     def latest(self, suite: str) -> dict[str, Any]:
         """Return the record of a suite, which is empty if the suite never ran."""
@@ -150,26 +129,11 @@ class Results:
 
     def store(self, suite: str, run: Run) -> None:
         """Replace the record of a suite."""
-        with self._changing() as document:
-            document["suites"][suite] = run.record()
-
-    def note_missing_commits(self, is_in_history: Callable[[str], bool]) -> None:
-        """Store which of the named commits the repository lacks, so that the page can be rendered without git."""
-        with self._changing() as document:
-            named = set()
-            for run in document["suites"].values():
-                named.update(run["commits"], (failure["commit"] for failure in run["failures"]))
-                if run["earlier"]:
-                    named.update(run["earlier"]["commits"])
-            document["missing_commits"] = sorted(commit for commit in named if not is_in_history(commit))
-
-    @contextmanager
-    def _changing(self) -> Iterator[dict[str, Any]]:
         folder = os.open(self._path.parent, os.O_RDONLY)  # the file itself is replaced, and its lock with it
         try:
             fcntl.flock(folder, fcntl.LOCK_EX)
             document = self._read()
-            yield document
+            document["suites"][suite] = run.record()
             unfinished = self._path.with_suffix(".new")
             unfinished.write_text(json.dumps(document, indent=2, sort_keys=True) + "\n")
             unfinished.replace(self._path)

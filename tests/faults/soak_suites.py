@@ -1,11 +1,9 @@
-"""The suites of the soak: what one round of each does. `soak_sizes` has the numbers of rounds."""
+"""The suites of the soak: what one round of each does, and how many rounds it has."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import subprocess
-import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -43,9 +41,7 @@ from tests.faults.redis_cluster import cluster_run
 from tests.faults.redis_faults import redis_run
 from tests.faults.shared import shared_run
 from tests.faults.shared_operators import operated_group
-from tests.faults.soak_origin import ROOT
 from tests.faults.soak_results import Counts, summed
-from tests.faults.soak_sizes import PORTIONS, SIZES
 from tests.faults.sqlite_faults import sqlite_run
 from tests.faults.wal import wal_run
 from tests.faults.wal_member import MODES
@@ -66,12 +62,17 @@ Server = TypeVar("Server")
 @dataclass(frozen=True, slots=True)
 class Suite(Generic[Server]):
     """A round (`run`) gets a server of its own (`server`), a directory for what it writes down, and a seed. It returns
-    its counts, or raises when the oracle objects. `what` describes one round. `alone`: no suite may run beside it."""
+    its counts, or raises when the oracle objects. `what` describes one round. `alone`: no suite may run beside it.
+
+    `seconds` estimates one round on two cores, beside two other suites. It serves `--plan` and the order of the suites.
+    """
 
     name: str
     what: str
     run: Callable[[Server, Path, int], Counts]
     server: Callable[[Path], AbstractContextManager[Server]]
+    rounds: int
+    seconds: int
     uses_sqlite: bool = False
     alone: bool = False
 
@@ -390,27 +391,49 @@ SUITES: tuple[Suite[Any], ...] = (
         "40 random services that combine brokers, transactions, inbox, outbox, limits, neighbours and faults",
         soak_round,
         combination_servers,
+        rounds=18,
+        seconds=270,
         uses_sqlite=True,
     ),
-    Suite("postgres-lease-kills", "worker processes killed 5 times while 2,000 messages flow", _kills, _postgres),
-    Suite("postgres-lease-poison", "one message in 1,000 that kills its process, attempts=3", _poison, _postgres),
+    Suite(
+        "postgres-lease-kills",
+        "worker processes killed 5 times while 2,000 messages flow",
+        _kills,
+        _postgres,
+        rounds=5,
+        seconds=5,
+    ),
+    Suite(
+        "postgres-lease-poison",
+        "one message in 1,000 that kills its process, attempts=3",
+        _poison,
+        _postgres,
+        rounds=2,
+        seconds=15,
+    ),
     Suite(
         "postgres-rowlock-kills",
         "the same by row locks, every other round with attempts counted",
         _lock_kills,
         _postgres,
+        rounds=6,
+        seconds=5,
     ),
     Suite(
         "postgres-rowlock-poison",
         "the same by row locks: one message that kills its process",
         _lock_poison,
         _postgres,
+        rounds=2,
+        seconds=10,
     ),
     Suite(
         "operations",
         "a service reloaded, restarted, replaced and killed under load, 5 times each",
         _operations,
         _postgres,
+        rounds=4,
+        seconds=65,
     ),
     Suite(
         "postgres-outages",
@@ -418,19 +441,32 @@ SUITES: tuple[Suite[Any], ...] = (
         "minute; row locks every other round",
         _outages,
         _postgres,
+        rounds=4,
+        seconds=100,
     ),
-    Suite("postgres-lease-cuts", "connections, backends and the server cut under a running app", _cuts, _postgres),
+    Suite(
+        "postgres-lease-cuts",
+        "connections, backends and the server cut under a running app",
+        _cuts,
+        _postgres,
+        rounds=6,
+        seconds=20,
+    ),
     Suite(
         "postgres-rowlock-cuts",
         "the same by row locks, every other round with attempts counted",
         _lock_cuts,
         _postgres,
+        rounds=6,
+        seconds=20,
     ),
     Suite(
         "postgres-order",
         "an ordered subscription whose members come, go, are killed and stand still, 25 times per round",
         _in_order,
         _postgres,
+        rounds=10,
+        seconds=70,
     ),
     Suite(
         "shared-reader",
@@ -438,6 +474,8 @@ SUITES: tuple[Suite[Any], ...] = (
         "Then an operator forgets, purges, recreates, seeks, requeues and changes the subscriber's form",
         _shared,
         _shared_servers,
+        rounds=8,
+        seconds=50,
     ),
     Suite(
         "postgres-chores",
@@ -445,6 +483,8 @@ SUITES: tuple[Suite[Any], ...] = (
         "each effect happens once",
         _chores,
         _postgres,
+        rounds=8,
+        seconds=65,
     ),
     Suite(
         "postgres-wal",
@@ -452,6 +492,8 @@ SUITES: tuple[Suite[Any], ...] = (
         "and in order. One process reads, or each some shards, or each everything, in turn",
         _following,
         _postgres,
+        rounds=12,
+        seconds=60,
     ),
     Suite(
         "postgres-wal-operators",
@@ -459,6 +501,8 @@ SUITES: tuple[Suite[Any], ...] = (
         "and 15 in turn: each message equals that of a reader without lag, or the gap is reported",
         _operators,
         nullcontext,
+        rounds=10,
+        seconds=15,
     ),
     Suite(
         "postgres-wal-pair",
@@ -467,6 +511,8 @@ SUITES: tuple[Suite[Any], ...] = (
         "capture and the outbox: each change arrives, or a gap is reported until an operator accepts it",
         _pairs,
         nullcontext,
+        rounds=12,
+        seconds=210,
     ),
     Suite(
         "postgres-wal-tables",
@@ -474,6 +520,8 @@ SUITES: tuple[Suite[Any], ...] = (
         "keep working, and a mirror of the changes equals the table",
         _tables,
         nullcontext,
+        rounds=12,
+        seconds=75,
     ),
     Suite(
         "own-tables",
@@ -482,6 +530,8 @@ SUITES: tuple[Suite[Any], ...] = (
         "With either kind of lease, a row that kills its process is the only dead letter",
         _own_faults,
         nullcontext,
+        rounds=5,
+        seconds=60,
     ),
     Suite(
         "own-table-shapes",
@@ -490,6 +540,8 @@ SUITES: tuple[Suite[Any], ...] = (
         "and no definition changes",
         _own_shapes,
         nullcontext,
+        rounds=8,
+        seconds=90,
         uses_sqlite=True,
     ),
     Suite(
@@ -497,31 +549,48 @@ SUITES: tuple[Suite[Any], ...] = (
         "two services with a database each and Kafka between them, by outbox and inbox, killed 25 times per round",
         _exactly_once,
         partial(_postgres_and, "kafka"),
+        rounds=8,
+        seconds=75,
     ),
     Suite(
         "debezium",
         "capture and Debezium 3.7 on the same writes, with keys, headers and events compared field by field",
         debezium.debezium_run,
         debezium.servers,
+        rounds=1,
+        seconds=35,
     ),
     Suite(
         "exactly-once-rabbit",
         "two services with a database each and RabbitMQ between them, by outbox and inbox, killed 25 times per round",
         _exactly_once,
         partial(_postgres_and, "rabbit"),
+        rounds=8,
+        seconds=80,
     ),
     Suite(
         "kafka-rebalances",
         "members of a group that join, leave, are killed and stand still, 30 events while 20,000 messages flow",
         _rebalances,
         _kafka,
+        rounds=6,
+        seconds=85,
     ),
-    Suite("kafka-order", "the same with messages ordered by key, or in batches, in turn", _ordered, _kafka),
+    Suite(
+        "kafka-order",
+        "the same with messages ordered by key, or in batches, in turn",
+        _ordered,
+        _kafka,
+        rounds=4,
+        seconds=35,
+    ),
     Suite(
         "kafka-coordinator",
         "members that come and go, while the one of three servers that coordinates their group is lost or away",
         _harmed,
         _three_kafkas,
+        rounds=4,
+        seconds=40,
     ),
     Suite(
         "kafka-transactions",
@@ -529,13 +598,24 @@ SUITES: tuple[Suite[Any], ...] = (
         "round in batches",
         _transactions,
         _kafka,
+        rounds=4,
+        seconds=170,
     ),
-    Suite("kafka-cuts", "connections and the one server cut under a running app", _kafka_cuts, _kafka),
+    Suite(
+        "kafka-cuts",
+        "connections and the one server cut under a running app",
+        _kafka_cuts,
+        _kafka,
+        rounds=4,
+        seconds=50,
+    ),
     Suite(
         "kafka-node-loss",
         "one server of three lost, or away for a while, under a running app",
         partial(_kafka_cuts, messages=1_000, faults=6),
         _three_kafkas,
+        rounds=4,
+        seconds=35,
     ),
     Suite(
         "rabbit-cuts",
@@ -543,6 +623,8 @@ SUITES: tuple[Suite[Any], ...] = (
         "process beside it killed, 20 faults per round while 10,000 messages flow; either transport in turn",
         _rabbit_cuts,
         _rabbit,
+        rounds=6,
+        seconds=55,
         alone=True,  # it limits the time of a recovery
     ),
     Suite(
@@ -553,6 +635,8 @@ SUITES: tuple[Suite[Any], ...] = (
         "A transactional member has its effect once, and any other repeat needs a cause",
         jobs_round,
         nullcontext,
+        rounds=7,
+        seconds=60,
         uses_sqlite=True,
     ),
     Suite(
@@ -561,6 +645,8 @@ SUITES: tuple[Suite[Any], ...] = (
         "and one of the service; they are killed 50 times per round",
         lambda server, directory, seed: asyncio.run(sqlite_run(directory, seed, kills=50, waves=100)),
         nullcontext,
+        rounds=4,
+        seconds=75,
         uses_sqlite=True,
     ),
     Suite(
@@ -570,6 +656,8 @@ SUITES: tuple[Suite[Any], ...] = (
         "A transactional handler has its effect once, and any other repeat needs a cause",
         lambda server, directory, seed: asyncio.run(mysql_run(server, directory, seed, faults=50)),
         mysql.own,
+        rounds=4,
+        seconds=30,
     ),
     Suite(
         "redis",
@@ -577,6 +665,8 @@ SUITES: tuple[Suite[Any], ...] = (
         "and their connections cut, 50 times per round",
         lambda server, directory, seed: asyncio.run(redis_run(server, directory, seed, faults=50, waves=750)),
         partial(redis.own, **redis.DURABLE),
+        rounds=4,
+        seconds=45,
     ),
     Suite(
         "redis-cluster",
@@ -584,6 +674,8 @@ SUITES: tuple[Suite[Any], ...] = (
         "killed or frozen once its replica has caught up, and they are killed, 30 faults per round",
         lambda server, directory, seed: asyncio.run(cluster_run(server, directory, seed, faults=30, waves=450)),
         partial(own_cluster, replicas=3),
+        rounds=4,
+        seconds=75,
     ),
     Suite(
         "nats",
@@ -591,29 +683,7 @@ SUITES: tuple[Suite[Any], ...] = (
         "of the stream or of a group is killed, 34 faults per round",
         lambda server, directory, seed: asyncio.run(nats_run(server, directory, seed, faults=34, waves=500)),
         nats.own_cluster,
+        rounds=3,
+        seconds=75,
     ),
-)
-
-
-def _make(target: str, arguments: str = "") -> Counts:
-    # A test compares the reliability page with the results, which this soak has changed.
-    subprocess.run([sys.executable, "scripts/render_docs.py"], cwd=ROOT, check=True)
-    # Also an empty `ARGS` replaces that of `make soak`, which make would hand down.
-    code = subprocess.run(["make", target, f"ARGS={arguments}"], cwd=ROOT, check=False).returncode
-    assert code == 0, f"make ended with the exit code {code}"
-    return {}
-
-
-def _marked_tests(servers: Path, directory: Path, seed: int) -> Counts:
-    """Run one portion. A run with the next `--seed` begins at the portion that follows this run's default rounds."""
-    run_seed, round_number = divmod(seed, 1000)
-    first = (run_seed - 1) * SIZES["marked-tests"].rounds
-    number = (first + round_number) % PORTIONS + 1
-    return _make("test", f"--soak -m soak --portion {number}/{PORTIONS}")
-
-
-CHECKS: tuple[Suite[Any], ...] = (
-    Suite("marked-tests", f"one of {PORTIONS} portions of the marked tests", _marked_tests, nullcontext, alone=True),
-    Suite("fuzz", "`make fuzz`", lambda servers, directory, seed: _make("fuzz"), nullcontext, alone=True),
-    Suite("lowest", "`make lowest`", lambda servers, directory, seed: _make("lowest"), nullcontext, alone=True),
 )
