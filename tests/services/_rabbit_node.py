@@ -303,20 +303,3 @@ class Node:
             return ""
         errors = [line for line in lines if "[error]" in line]
         return "\n".join(errors[:20] or lines[-20:])[:3000]
-
-    def ctl(self, *arguments: str) -> str:
-        """Run `rabbitmqctl` (0.4 to 2 s) and return what it printed. Raises `RabbitServerError` if it fails."""
-        done = subprocess.run(
-            command(self.home, [str(programs() / "rabbitmqctl"), "--quiet", *arguments]),
-            cwd=self.home,
-            env=self._environment(),
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            timeout=50,
-            check=False,
-        )
-        if done.returncode != 0:
-            said = (done.stderr or done.stdout).strip()
-            raise RabbitServerError(f"rabbitmqctl {arguments[0]} failed ({done.returncode}): {said}")
-        return done.stdout

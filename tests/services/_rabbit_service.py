@@ -68,10 +68,6 @@ class Rabbit:
         """The same by way of a proxy."""
         return replace(self, host=host, port=port)
 
-    def ctl(self, *arguments: str) -> str:
-        """Run `rabbitmqctl` (0.4 to 2 s) for the node and return what it printed; see also `evaluate`."""
-        return self._node().ctl(*arguments)
-
     def evaluate(self, expressions: str) -> str:
         """Evaluate Erlang in the node (0.1 ms) and return the value as Erlang writes it."""
         return evaluate(self._node().home, expressions)

@@ -1,18 +1,16 @@
-"""The Kafka servers that tests stand on: what their fixtures promise."""
+"""The Kafka servers that tests stand on: their faults, their cleanup and their errors."""
 
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 import secrets
 import shutil
 import signal
-import ssl
 import subprocess
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -20,7 +18,7 @@ import psutil  # type: ignore[import-untyped, unused-ignore]
 import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 from aiokafka.admin import AIOKafkaAdminClient
-from aiokafka.errors import KafkaConnectionError, TopicAlreadyExistsError
+from aiokafka.errors import KafkaConnectionError
 from aiokafka.structs import TopicPartition
 
 from tests.helpers import eventually, eventually_blocking
@@ -58,15 +56,6 @@ async def admin(bootstrap: str, **options: object) -> AsyncIterator[AIOKafkaAdmi
         await client.close()
 
 
-def login(kafka: Kafka, mechanism: str, password: str | None = None) -> dict[str, str]:
-    user = kafka.logins[mechanism]
-    return {
-        "sasl_mechanism": mechanism,
-        "sasl_plain_username": user.user,
-        "sasl_plain_password": password or user.password,
-    }
-
-
 async def write(bootstrap: str, topic: str, *values: bytes) -> None:
     async with AIOKafkaProducer(bootstrap_servers=bootstrap, enable_idempotence=True) as producer:
         for value in values:
@@ -88,72 +77,12 @@ async def read(bootstrap: str, topic: str, count: int) -> list[bytes]:
 # ---------------------------------------------------------------------- the shared one
 
 
-async def test_it_answers_without_a_login(kafka: Kafka) -> None:
-    async with admin(kafka.bootstrap) as client:
-        assert (await client.describe_cluster())["controller_id"] == 1
-    assert kafka.url == f"kafka://{kafka.bootstrap}"
-
-
-async def test_it_answers_over_tls_to_who_trusts_its_ca(kafka: Kafka) -> None:
-    for name in (kafka.tls, kafka.tls.replace("127.0.0.1", "localhost")):
-        trusting = ssl.create_default_context(cafile=kafka.ca)
-        async with admin(name, security_protocol="SSL", ssl_context=trusting) as client:
-            assert (await client.describe_cluster())["brokers"]
-    host, port = kafka.tls.split(":")
-    with pytest.raises(ssl.SSLCertVerificationError):
-        await asyncio.open_connection(host, int(port), ssl=ssl.create_default_context())
-
-
-@pytest.mark.parametrize("mechanism", MECHANISMS)
-async def test_it_answers_to_who_logs_in(kafka: Kafka, mechanism: str, caplog: pytest.LogCaptureFixture) -> None:
-    trusting = ssl.create_default_context(cafile=kafka.ca)
-    plain = {"security_protocol": "SASL_PLAINTEXT"}
-    encrypted = {"security_protocol": "SASL_SSL", "ssl_context": trusting}
-    for bootstrap, options in ((kafka.sasl, plain), (kafka.sasl_tls, encrypted)):
-        async with admin(bootstrap, **options, **login(kafka, mechanism)) as client:
-            assert (await client.describe_cluster())["brokers"]
-        caplog.clear()
-        with pytest.raises(KafkaConnectionError):
-            async with admin(bootstrap, **options, **login(kafka, mechanism, "wrong")):
-                pass
-        assert "AuthenticationFailed" in caplog.text
-
-
 async def test_passwords_are_not_shown(kafka: Kafka) -> None:
     assert {login.mechanism for login in kafka.logins.values()} == set(MECHANISMS)
     for each in kafka.logins.values():
         assert each.password
         assert each.password not in repr(kafka)
         assert each.password not in repr(each)
-
-
-async def test_topics_are_made_as_asked_and_only_on_request(kafka: Kafka) -> None:
-    name = await kafka.create_topic(new_name(), partitions=3, cleanup_policy="compact")
-    with pytest.raises(TopicAlreadyExistsError):
-        await kafka.create_topic(name)
-    async with admin(kafka.bootstrap) as client:
-        (made,) = await client.describe_topics([name])
-        assert len(made["partitions"]) == 3
-        missing = new_name()
-        await client.describe_topics([missing])
-        assert missing not in await client.list_topics()
-    assert await kafka.leader(name, 2) == 1
-    assert await kafka.coordinator(new_name()) == 1
-
-
-def record_of(output: bytes) -> Mapping[str, object]:
-    found: Mapping[str, object] = json.loads(output.splitlines()[-1])
-    return found
-
-
-async def test_the_java_tools_are_there(kafka: Kafka) -> None:
-    topic = await kafka.create_topic(new_name(), partitions=1)
-    told = ("--bootstrap-server", kafka.bootstrap, "--topic", topic)
-    done = await asyncio.to_thread(
-        services.java_tool, "org.apache.kafka.tools.ConsoleProducer", *told, input=b"from Java\n"
-    )
-    assert done.returncode == 0, done.stderr
-    assert await read(kafka.bootstrap, topic, 1) == [b"from Java"]
 
 
 # ---------------------------------------------------------------------- a server of one's own

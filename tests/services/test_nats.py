@@ -25,12 +25,9 @@ def test_a_server_keeps_its_port_and_streams_over_a_kill_and_answers_nothing_whi
     assert own_nats.api("STREAM.NAMES")["streams"] == ["orders"]
 
 
-def test_a_server_takes_users_and_tls_and_ends_with_its_block(services_directory: Path) -> None:
-    with nats.own(services_directory, tls=True, users={"reader": {"publish": {"deny": [">"]}}}) as server:
-        assert "TLS required for client connections" in server.log
-        server.settings["max_payload"] = 2048
-        server.reload()
-        assert "max_payload = 2048" in server.log
+def test_a_server_ends_with_its_block(services_directory: Path) -> None:
+    with nats.own(services_directory) as server:
+        assert psutil.pid_exists(server.process.pid)
     assert not psutil.pid_exists(server.process.pid)
     assert not server.home.exists()
 

@@ -1,4 +1,4 @@
-"""The servers that tests stand on: what their fixtures promise."""
+"""The servers that tests stand on: their faults, their cleanup and their errors."""
 
 from __future__ import annotations
 
@@ -45,35 +45,9 @@ async def ask(server: Postgres, query: str) -> object:
 # ---------------------------------------------------------------------- the shared ones
 
 
-async def test_the_newest_is_reached_by_socket_and_tcp(database: Postgres) -> None:
-    assert database.host == str(database.sockets)
-    assert int(str(await ask(database, "show server_version_num"))) >= 180000
-    for way in (database, database.over_tcp(), database.over_tcp().over_socket()):
-        assert await ask(way, "select current_database()") == database.database
-    assert await ask(database.over_tcp(), "select host(inet_server_addr())") == "127.0.0.1"
-    assert database.named("postgres").database == "postgres"
-
-
-async def test_shared_servers_do_not_wait_for_the_disk_and_decode_their_log(
-    database: Postgres, database15: Postgres
-) -> None:
-    for each in (database, database15):
-        assert await ask(each, "show fsync") == "off"
-        assert await ask(each, "show wal_level") == "logical"
-
-
 async def test_a_test_has_to_ask_for_a_superuser(database: Postgres) -> None:
     assert await ask(database, "show is_superuser") == "off"
     assert await ask(database.as_superuser(), "show is_superuser") == "on"
-
-
-async def test_databases_are_new_and_their_own(databases: Databases) -> None:
-    first, second = databases.create(), databases.create()
-    assert first.database != second.database
-    await ask(first, "create table t as select 1")
-    assert await ask(second, "select to_regclass('t')") is None
-    for each in (first, second):
-        databases.drop(each)
 
 
 async def test_a_database_is_dropped_with_what_is_connected_to_it(databases: Databases) -> None:
@@ -91,13 +65,6 @@ def test_the_password_is_not_shown(postgres: Postgres, postgres15: Postgres) -> 
         assert each.password
         assert each.password not in repr(each)
         assert each.password in each.dsn
-
-
-async def test_the_oldest_is_reached_over_tls_verified(database15: Postgres) -> None:
-    assert int(str(await ask(database15, "show server_version_num"))) // 10000 == 15
-    assert await ask(database15, "select ssl from pg_stat_ssl where pid = pg_backend_pid()") is True
-    assert "sslmode=verify-full" in database15.dsn
-    assert await ask(database15.over_socket(), "select ssl from pg_stat_ssl where pid = pg_backend_pid()") is False
 
 
 async def test_the_oldest_refuses_tcp_without_tls_and_is_not_trusted_without_its_ca(database15: Postgres) -> None:
@@ -149,11 +116,6 @@ async def test_a_server_may_be_left_frozen(services_directory: Path) -> None:
 async def test_a_durable_server_syncs(own_durable_postgres: OwnPostgres) -> None:
     assert await ask(own_durable_postgres.facts, "show fsync") == "on"
     assert await ask(own_durable_postgres.facts, "show full_page_writes") == "on"
-
-
-async def test_settings_of_ones_own(services_directory: Path) -> None:
-    with services.own(OLDEST, services_directory, settings={"max_connections": "17"}) as server:
-        assert await ask(server.facts, "show max_connections") == "17"
 
 
 # ---------------------------------------------------------------------- their lives

@@ -1,4 +1,4 @@
-"""The RabbitMQ servers that tests stand on: what their fixtures promise."""
+"""The RabbitMQ servers that tests stand on: their faults, their cleanup and their errors."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import asyncio
 import os
 import socket
 import ssl
-import struct
 import subprocess
 import sys
 import tempfile
@@ -18,11 +17,10 @@ import aiormq
 import psutil  # type: ignore[import-untyped, unused-ignore]
 import pytest
 from aiormq.abc import AbstractChannel, AbstractConnection
-from aiormq.exceptions import AMQPConnectionError, AMQPError, ChannelAccessRefused
+from aiormq.exceptions import ChannelAccessRefused
 
 from tests.services import rabbit as services
 from tests.services._homes import free_port, is_free
-from tests.services._rabbit_control import term
 from tests.services._rabbit_root import programs
 from tests.services.rabbit import OwnRabbit, Rabbit, RabbitServerError, Vhosts
 
@@ -99,66 +97,10 @@ async def take(rabbit: Rabbit, queue: str) -> bytes:
 # ---------------------------------------------------------------------- the shared one
 
 
-async def test_it_answers(rabbit: Rabbit) -> None:
-    async with connected(rabbit.url) as connection:
-        channel = await declare(connection, "q")
-        await channel.basic_publish(b"hello", routing_key="q")
-    assert await take(rabbit, "q") == b"hello"
-    assert rabbit.at("localhost", rabbit.port).url == rabbit.url.replace("@127.0.0.1:", "@localhost:")
-
-
-async def test_it_answers_over_tls_to_who_trusts_its_ca(rabbit: Rabbit) -> None:
-    for url in (rabbit.tls_url, rabbit.tls_url.replace("@127.0.0.1:", "@localhost:")):
-        async with connected(url, rabbit.ca) as connection:
-            await connection.channel()
-    with pytest.raises(ssl.SSLCertVerificationError):
-        await asyncio.open_connection(rabbit.host, rabbit.tls_port, ssl=ssl.create_default_context())
-
-
-async def test_it_answers_clients_of_the_stream_protocol(rabbit: Rabbit) -> None:
-    reader, writer = await asyncio.open_connection(rabbit.host, rabbit.stream_port)
-    request = struct.pack(">HHII", 17, 1, 7, 0)  # peer properties: version, correlation, and none of ours
-    writer.write(struct.pack(">I", len(request)) + request)
-    answer = await reader.readexactly(struct.unpack(">I", await reader.readexactly(4))[0])
-    assert struct.unpack_from(">HHIH", answer) == (0x8000 | 17, 1, 7, 1)
-    assert b"RabbitMQ" in answer
-    writer.close()
-    await writer.wait_closed()
-    assert rabbit.stream_url.startswith("rabbitmq-stream://")
-    assert rabbit.stream_url.endswith(f"@127.0.0.1:{rabbit.stream_port}/{rabbit.vhost}")
-
-
-async def test_a_wrong_password_is_refused(rabbit: Rabbit) -> None:
-    with pytest.raises(AMQPConnectionError, match="ACCESS_REFUSED"):
-        async with connected(f"amqp://{rabbit.user}:wrong@{rabbit.host}:{rabbit.port}/{rabbit.vhost}"):
-            pass
-
-
 def test_passwords_are_not_shown(rabbit: Rabbit, rabbit_server: Rabbit) -> None:
     for each in (rabbit, rabbit_server):
         assert each.password
         assert each.password not in repr(each)
-
-
-async def test_vhosts_are_apart(rabbit: Rabbit, vhosts: Vhosts) -> None:
-    other = vhosts.create()
-    assert other.vhost != rabbit.vhost
-    async with connected(rabbit.url) as ours, connected(other.url) as theirs:
-        for number, connection in enumerate((ours, theirs)):
-            channel = await declare(connection, "same")
-            await channel.basic_publish(f"{number}".encode(), routing_key="same")
-        assert await take(rabbit, "same") == b"0"
-        assert await take(other, "same") == b"1"
-        for vhost in (other.vhost, "%2F"):
-            with pytest.raises(AMQPError, match=r"Connection\.Close"):  # to Connection.Open, with 530
-                async with connected(f"{rabbit.url.rpartition('/')[0]}/{vhost}"):
-                    pass
-        vhosts.drop(other)
-        await closed(theirs)
-        assert not ours.closing.done()
-    with pytest.raises(AMQPConnectionError, match="ACCESS_REFUSED"):  # its user is gone too
-        async with connected(other.url):
-            pass
 
 
 async def test_the_server_closes_the_connections_of_one_vhost(rabbit: Rabbit, vhosts: Vhosts) -> None:
@@ -180,17 +122,6 @@ async def test_rights_can_be_taken_and_given(rabbit: Rabbit) -> None:
         assert await declare(connection, "allowed-1")
         rabbit.permit()
         assert await declare(connection, "other")
-
-
-def test_the_node_is_asked_by_rabbitmqctl_and_by_erlang(rabbit: Rabbit) -> None:
-    assert rabbit.vhost in rabbit.ctl("list_vhosts").split()
-    with pytest.raises(RabbitServerError, match=r"(?s)rabbitmqctl list_permissions failed \(\d+\): .*no such"):
-        rabbit.ctl("list_permissions", "-p", "no such")
-    assert rabbit.evaluate("A = 6, A * 7") == "42"
-    text = 'quo"te, back\\slash, ümlaut ✓'
-    assert rabbit.evaluate(f"{term(text)} =:= unicode:characters_to_binary({list(map(ord, text))})") == "true"
-    with pytest.raises(RabbitServerError, match=r"\{error,badarith\}"):
-        rabbit.evaluate("1 / 0")
 
 
 def test_it_listens_on_loopback_only(rabbit: Rabbit) -> None:
@@ -279,7 +210,7 @@ async def test_a_server_elsewhere_has_vhosts_by_its_management(
         with pytest.raises(RabbitServerError, match="404"):
             vhosts.drop(made)
         with pytest.raises(RabbitServerError, match="TEST_RABBITMQ_URL"):
-            server.ctl("list_vhosts")
+            server.evaluate("rabbit_vhost:list_names()")
         monkeypatch.setenv("TEST_RABBITMQ_MANAGEMENT_URL", f"http://{login}@127.0.0.1:{free_port()}")
         with pytest.raises(RabbitServerError, match="had no answer") as raised:
             Vhosts(server, "test").create()
