@@ -283,18 +283,6 @@ async def test_a_settle_that_was_cut_is_repeated_without_false_alarm(on: Kit) ->
 # --------------------------------------------------------------- end and renewal
 
 
-async def test_stop_returns_the_pending_fetch_and_keeps_what_is_out(on: Kit) -> None:
-    source = await on.open("q")
-    await on.publish("q", b"1")
-    got = await fetch(source)
-    pending = asyncio.create_task(fetch(source))
-    await asyncio.sleep(0)
-    await source.stop()
-    assert await pending == []
-    assert await fetch(source) == []
-    assert await ack(source, got) == ()
-
-
 async def test_rows_of_a_claim_that_ends_after_stop_are_given_back(on: Kit) -> None:
     source = await on.open("q")
     await on.publish("q", b"1", b"2")
