@@ -24,6 +24,7 @@ from streamfw_postgres import Log, SlotWatch, Wal
 from tests.helpers import eventually
 from tests.postgres.wal import conftest as wal
 from tests.postgres.wal.kit import app_of
+from tests.releases.conftest import cases_since
 
 from .promtool import promtool
 
@@ -159,7 +160,7 @@ def test_opentelemetry_exports_every_metric_of_the_rules():
     assert {f"streamfw_{name}" for rule in RULES.values() for name in metrics_of(rule)} <= KNOWN.keys()
 
 
-@pytest.mark.parametrize("rules", ["today", "2c68d70f", pytest.param("d5b3f259", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("rules", ["today", *cases_since("2c68d70f")])
 async def test_todays_and_saved_rules_on_the_whole_output_of_an_app(rules, tmp_path):
     file = FILE
     if rules != "today":

@@ -13,6 +13,18 @@ from pathlib import Path
 
 import pytest
 
+# The commit and the version of each release, the oldest first.
+RELEASES = {
+    "b6f9a05": "0.1",
+    "495befe": "0.2",
+    "364d440": "0.3",
+    "2c68d70f": "0.4",
+    "d5b3f259": "0.5",
+    "d2b1d6aa": "0.6",
+}
+OLDEST = next(iter(RELEASES))
+NEWEST = next(reversed(RELEASES))
+
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 # Releases have higher lower bounds than today's code, so `make lowest` names another environment for them.
@@ -22,6 +34,8 @@ OLD_PYTHON = os.environ.get("TEST_RELEASES_PYTHON", sys.executable)
 class Release:
     def __init__(self, name, folder):
         self.name, self.folder, self.packages = name, folder, folder / "packages"
+        # Without stored bytecode, each process would compile the release again.
+        self.variables = {"PYTHONPATH": str(self.packages), "PYTHONDONTWRITEBYTECODE": ""}
         subprocess.run(
             ["tar", "-x"], cwd=folder, input=lzma.decompress((HERE / f"{name}.tar.xz").read_bytes()), check=True
         )
@@ -32,7 +46,7 @@ class Release:
 
     def then(self, *arguments, **options):
         """Run Python with the streamfw of this release, and return its output."""
-        return self.now(*arguments, python=OLD_PYTHON, PYTHONPATH=str(self.packages), **options)
+        return self.now(*arguments, python=OLD_PYTHON, **self.variables, **options)
 
     def now(self, *arguments, cwd=None, stdin="", python=sys.executable, **variables):
         """The same with today's streamfw."""
@@ -43,7 +57,18 @@ class Release:
         return done.stdout
 
 
-@pytest.fixture(scope="session", params=["b6f9a05", "495befe", "364d440", "2c68d70f", "d5b3f259"])
+def in_the_soak(*values):
+    return pytest.param(*values, marks=pytest.mark.soak)
+
+
+def cases_since(first, *values, default=NEWEST):
+    """Return a case with `values` for this release and each later one. All but `default` are repetitions."""
+    names = list(RELEASES)
+    later = names[names.index(first) :]
+    return [pytest.param(name, *values) if name == default else in_the_soak(name, *values) for name in later]
+
+
+@pytest.fixture(scope="session", params=cases_since(OLDEST))
 def release(request, unpack):
     return unpack(request.param)
 
@@ -58,5 +83,6 @@ def only(*names):
     return pytest.mark.parametrize("release", names, indirect=True)
 
 
-def in_the_soak(*values):
-    return pytest.param(*values, marks=pytest.mark.soak)
+def since(first, *, default=NEWEST):
+    """Run a test on this release and all later ones."""
+    return only(*cases_since(first, default=default))

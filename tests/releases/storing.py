@@ -19,7 +19,7 @@ async def until(condition):
 
 
 def source(name, form):
-    if form != "log":
+    if form != "postgres-log":
         return name
     from streamfw import Shared
     from streamfw_postgres import Log

@@ -4,15 +4,16 @@ import json
 
 import pytest
 
-from .conftest import HERE, in_the_soak, only
+from .conftest import HERE, since
 
 # In one worker, each release is unpacked and compiled once.
 pytestmark = pytest.mark.xdist_group("releases")
 
 
-@only(in_the_soak("2c68d70f"), "d5b3f259")
+@since("2c68d70f")
 def test_released_migrations_of_postgres_keep_their_text(release):
     released = json.loads(release.then(HERE / "migrations.py"))
     today = json.loads(release.now(HERE / "migrations.py"))
     assert {"queues 9", "unique 6", "table_wakes 2", "stream_offset 1"} <= released.keys()
+    assert {"pauses 1", "jobs_tasks 1"} <= today.keys()
     assert {name: today[name] for name in released} == released

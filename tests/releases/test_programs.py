@@ -8,20 +8,16 @@ import pytest
 from tests.newcomer.blocks import Page
 from tests.public_names import offered_by
 
-from .conftest import HERE, OLD_PYTHON, in_the_soak, only
+from .conftest import HERE, OLD_PYTHON, OLDEST, RELEASES, only, since
 from .surface import breaks
 
 # In one worker, each release is unpacked and compiled once.
 pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("releases")]
 
-VERSIONS = {"b6f9a05": "0.1", "495befe": "0.2", "364d440": "0.3", "2c68d70f": "0.4", "d5b3f259": "0.5"}
 # Their signatures do not show the old arguments. `test_old_names` calls them in the old way.
 ADAPTED = (":Publisher.bind:", ":health_of:", "streamfw_kafka:Topic:")
 # Steps of building an app or a broker, which no page of b6f9a05 named. The names exist, with other arguments.
 INTERNAL = ("streamfw.handler:compile_call:", "streamfw.injection:Injected:", "streamfw.urls:OptionReader:")
-
-# For slow tests. The releases in between run in the soak.
-FIRST_AND_LAST = only("b6f9a05", in_the_soak("495befe"), in_the_soak("364d440"), in_the_soak("2c68d70f"), "d5b3f259")
 
 # The examples of the first two releases have a race of their own: they create folders that another thread may be
 # renaming. This is the mend of the third release.
@@ -51,7 +47,7 @@ walk(typer.main.get_command(program), "streamfw")
 
 
 def test_names_and_signatures(release):
-    old = release.then(HERE / "surface.py", "members", stdin=json.dumps(offered_by(VERSIONS[release.name])))
+    old = release.then(HERE / "surface.py", "members", stdin=json.dumps(offered_by(RELEASES[release.name])))
     new = release.now(HERE / "surface.py", "-", stdin=old, python=OLD_PYTHON)  # libraries give some signatures
     assert len(json.loads(old)) > 1000
     known = ADAPTED + INTERNAL if release.name == "b6f9a05" else ()
@@ -64,20 +60,16 @@ def test_a_break_is_found():
     assert list(found) == ["f: a has moved", "f: b is required", "g is gone", "h: a is gone"]
 
 
-@pytest.mark.soak_for(release=["495befe", "364d440", "2c68d70f"])  # the releases in between
 def test_commands_and_flags(release):
     old, new = (set(run("-c", COMMANDS).splitlines()) for run in (release.then, release.now))
     assert "streamfw dlq purge --all" in old
     assert old - new == set()
 
 
-@FIRST_AND_LAST
 def test_the_demo(release):
     assert json.loads(release.now("-m", "examples.webhooks", "--rounds", "1", "--json"))["differences"] == []
 
 
-@pytest.mark.soak_for(release="b6f9a05")  # the newest release has the most pages
-@FIRST_AND_LAST
 def test_the_pages(release, tmp_path):
     (tmp_path / "test_pages.py").write_text(f"""
 import pathlib, pytest
@@ -93,8 +85,7 @@ async def test_page(page, empty_directory):
     assert " passed" in release.now("-m", "pytest", "-q", "--tb=short", "-o", "asyncio_mode=auto", cwd=tmp_path)
 
 
-@pytest.mark.soak_for(release="d5b3f259")  # the oldest release has the oldest contracts
-@FIRST_AND_LAST
+@since(OLDEST, default=OLDEST)  # the oldest release has the oldest contracts
 def test_the_broker_of_the_guide(release, tmp_path):
     if (example := release.folder / "examples/file_broker").exists():
         shutil.copytree(example, tmp_path, dirs_exist_ok=True)

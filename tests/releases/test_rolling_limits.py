@@ -11,7 +11,7 @@ import pytest
 
 from tests.helpers import eventually_blocking
 
-from .conftest import HERE, in_the_soak, only
+from .conftest import HERE, in_the_soak, since
 
 # In one worker, each release is unpacked and compiled once.
 pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("releases")]
@@ -24,7 +24,7 @@ class Deploy:
 
     @contextmanager
     def process(self, name):
-        env = os.environ | ({"PYTHONPATH": str(self._release.packages)} if name == "old" else {})
+        env = os.environ | (self._release.variables if name == "old" else {})
         command = [sys.executable, HERE / "limited.py", self._directory, name, *self._arguments]
         with subprocess.Popen(command, env=env, cwd=self._directory, stdin=subprocess.PIPE, bufsize=0) as process:
             try:
@@ -55,7 +55,7 @@ def url(kind, request, tmp_path):
     return request.getfixturevalue("mysql").url
 
 
-@only("2c68d70f", in_the_soak("d5b3f259"))  # the newer one reserves, like today's code
+@since("2c68d70f", default="2c68d70f")  # later releases reserve, like today's code
 @pytest.mark.parametrize(
     ("kind", "order"),
     [("sqlite", ""), in_the_soak("postgres", "key"), in_the_soak("postgres", ""), in_the_soak("mysql", "")],

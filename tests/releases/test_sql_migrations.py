@@ -10,7 +10,7 @@ import pytest
 from streamfw import App
 from streamfw.brokerkit.sql.migrations import Migrations
 
-from .conftest import HERE, ROOT, in_the_soak, only
+from .conftest import HERE, ROOT, in_the_soak, since
 
 # In one worker, each release is unpacked and compiled once.
 pytestmark = pytest.mark.xdist_group("releases")
@@ -55,11 +55,18 @@ async def publish(database, *numbers):
             await app.publish("q", number)
 
 
-@only("d5b3f259")
+def count_of_steps(release, package):
+    if release.name == "d5b3f259":  # it had no files for them
+        return 4
+    return len(list((release.packages / package).glob("migrations/*.sql")))
+
+
+@since("d5b3f259")
 async def test_the_released_migrations_install_the_texts_of_the_release(release, databases, tmp_path, monkeypatch):
     for package, module in (("streamfw_sqlite", "connection"), ("streamfw_mysql", "schema")):
         (tmp_path / package).mkdir()
-        for file in (ROOT / package / "migrations").glob("0[1-4]_*.sql"):  # later ones were not in that release
+        steps = sorted((ROOT / package).glob("migrations/*.sql"))
+        for file in steps[: count_of_steps(release, package)]:
             shutil.copy(file, tmp_path / package)
         monkeypatch.setattr(f"{package}.{module}.MIGRATIONS", Migrations(tmp_path / package))
     released, today = databases
@@ -69,7 +76,7 @@ async def test_the_released_migrations_install_the_texts_of_the_release(release,
     assert texts(today) == texts(released)
 
 
-@only("364d440", in_the_soak("2c68d70f"), in_the_soak("d5b3f259"))
+@since("364d440", default="364d440")  # its tables need the most migrations
 async def test_a_release_and_today_take_turns_on_a_database(release, databases):
     async def released(database, number):
         await asyncio.to_thread(release.then, HERE / "sql_tables.py", database.url, str(number))

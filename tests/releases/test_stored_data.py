@@ -8,21 +8,20 @@ import pytest
 from tests.django.conftest import make_project as make_project
 from tests.sqs.kit import Server, bodies
 
-from .conftest import HERE, in_the_soak, only
+from .conftest import HERE, OLDEST, cases_since, since
 
 # In one worker, each release is unpacked and compiled once.
 pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("releases")]
-FIRST_BROKERS = ("postgres", "kafka", "rabbit")
-ALL_BROKERS = (*FIRST_BROKERS, "sqlite", "mysql", "redis", "log")
-STORES = [
-    *(("b6f9a05", kind) for kind in FIRST_BROKERS),
-    *(in_the_soak("495befe", kind) for kind in FIRST_BROKERS),
-    *(in_the_soak(name, kind) for name in ("364d440", "2c68d70f") for kind in ALL_BROKERS),
-    *(("d5b3f259", kind) for kind in ALL_BROKERS),
-]
-LATER = only(in_the_soak("364d440"), in_the_soak("2c68d70f"), "d5b3f259")
-LAST_TWO = only(in_the_soak("2c68d70f"), "d5b3f259")
+# The kinds of brokers, each with the first release that stores its data in these tests.
+WITH_RETRIES = dict.fromkeys(["sqlite", "postgres", "mysql", "redis", "postgres-log"], "364d440")
+WITH_QUEUES = WITH_RETRIES | dict.fromkeys(["postgres", "kafka", "rabbit"], OLDEST)
 ON_EACH_STORE = pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
+
+
+def on_brokers(first_releases):
+    """Run a test on each kind of broker, from the given release on."""
+    cases = [case for kind, first in first_releases.items() for case in cases_since(first, kind)]
+    return pytest.mark.parametrize(("release", "kind"), cases, indirect=["release"])
 
 
 def stored_and_opened(release, program, *arguments):
@@ -35,7 +34,7 @@ def url(kind, request, tmp_path, monkeypatch):
     match kind:
         case "sqlite":
             return f"sqlite:///{tmp_path}/released.db"
-        case "postgres" | "log":
+        case "postgres" | "postgres-log":
             monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__AUTO_MIGRATE", "true")  # b6f9a05 does not read it in a URL
             return request.getfixturevalue("database").dsn
         case "kafka":
@@ -43,21 +42,20 @@ def url(kind, request, tmp_path, monkeypatch):
     return request.getfixturevalue("own_redis" if kind == "redis" else kind).url
 
 
-@pytest.mark.parametrize(("release", "kind"), STORES, indirect=["release"])
+@on_brokers(WITH_QUEUES)
 def test_positions_messages_and_dead_letters(release, kind, url):
     got = stored_and_opened(release, "queues", url, f"released-{uuid4().hex[:8]}", kind)
     assert sorted(got) == [[number, f"m{number}", "ключ", "ä"] for number in (2, 3, 4)]
 
 
-@LATER
-@pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql", "redis", "log"])
+@on_brokers(WITH_RETRIES)
 def test_attempts_order_and_delays(release, kind, url):
     got = stored_and_opened(release, "retries", url, "released", kind)
     assert sorted(got) == [["delayed", False], ["failed", True], ["first", True], ["second", False]]
     assert got.index(["first", True]) < got.index(["second", False])
 
 
-@LATER
+@since("364d440")
 def test_queues_of_sqs(release, database, tmp_path, monkeypatch):
     typed = {"n": {"DataType": "Number", "StringValue": "7"}}
     with monkeypatch.context() as patch:
@@ -81,14 +79,14 @@ def test_queues_of_sqs(release, database, tmp_path, monkeypatch):
         assert bodies(fifo.poll()) == ["second"]
 
 
-@only("495befe", in_the_soak("364d440"), in_the_soak("2c68d70f"), "d5b3f259")
+@since("495befe")
 def test_the_tables_of_features_and_a_slot(release, database):
     name = f"released_{release.name}"  # it names the slot, and all databases of a server share the names of slots
     got = stored_and_opened(release, "features", f"{database.dsn}&auto_migrate=true", database.dsn, name)
     assert set(got) == {"new", "tracked", "unique", "fair", "outbox", "row 2"}
 
 
-@only("d5b3f259")
+@since("d5b3f259")
 def test_a_gap_and_an_unfinished_change_of_shards(release, database):
     got = stored_and_opened(release, "slots", f"{database.dsn}&auto_migrate=true", database.dsn, database.database)
     assert got[:2] == [["gaps", 1, "healthy", False], ["gaps", 0, "healthy", True]]
@@ -110,7 +108,7 @@ def in_the_store(release, program, url, *arguments):
 
 
 @pytest.mark.soak_for(apart=True, kind=["postgres", "mysql"])  # the same records
-@LAST_TWO
+@since("2c68d70f")
 @ON_EACH_STORE
 @pytest.mark.parametrize("apart", [False, True], ids=["as the broker", "beside the broker"])
 def test_records_of_jobs_and_open_sets(release, kind, store, apart, tmp_path):
@@ -131,7 +129,7 @@ def test_records_of_jobs_and_open_sets(release, kind, store, apart, tmp_path):
 
 @pytest.mark.soak_for(case=["another app", "new address", "set aside"], kind="mysql")  # SQLite has every case
 @pytest.mark.soak_for(case=["another app", "new address", "set aside"], kind="postgres")
-@LAST_TWO
+@since("2c68d70f")
 @ON_EACH_STORE
 @pytest.mark.parametrize("case", ["same app", "another app", "new address", "set aside"])
 def test_outbox_rows_that_are_plain_delayed_and_unique(release, kind, store, case):
@@ -145,7 +143,7 @@ def test_outbox_rows_that_are_plain_delayed_and_unique(release, kind, store, cas
 
 
 @pytest.mark.soak_for(kind=["postgres", "mysql"])  # other databases
-@only("d5b3f259")
+@since("d5b3f259")
 @ON_EACH_STORE
 def test_held_outbox_rows(release, kind, store):
     got = in_the_store(release, "held", store)
@@ -154,7 +152,7 @@ def test_held_outbox_rows(release, kind, store):
 
 
 @pytest.mark.soak_for(kind=["postgres", "mysql"])  # other databases
-@only("d5b3f259")
+@since("d5b3f259")
 @ON_EACH_STORE
 def test_tasks_of_django(release, kind, make_project):
     project = make_project(kind)

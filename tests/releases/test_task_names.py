@@ -1,4 +1,4 @@
-"""Commands name Django's tasks, also those that the last release stores and runs while the database is migrated."""
+"""Commands name Django's tasks, also those that 0.5.0 stores and runs while the database is migrated."""
 
 import json
 import re
@@ -41,7 +41,8 @@ print(json.dumps([said(line) for line in %r]))
 @pytest.mark.soak_for(kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_commands_name_the_tasks_of_both_releases(release, make_project, kind):
-    project, old = make_project(kind), {"PYTHONPATH": str(release.packages)}
+    project = make_project(kind)
+    old = release.variables
     shutil.copy(WITH_ADMIN / "shop/tasks.py", project.path / "shop")
     project.settings(TASKS)
     table = "streamfw.job" if kind == "postgres" else "streamfw_job"

@@ -223,7 +223,6 @@ async def test_care_is_limited_and_passes_messages_that_wait(kafka, monkeypatch,
     assert seen == list(range(2000))
 
 
-@pytest.mark.soak_for(release=["b6f9a05", "495befe", "364d440", "2c68d70f"])  # other releases
 async def test_a_release_takes_over_and_hands_back(kafka, release):
     name, seen = await filled(kafka, 10, 1), []
 
@@ -241,7 +240,7 @@ async def test_a_release_takes_over_and_hands_back(kafka, release):
         await eventually(lambda: len(seen) == 10)
     assert "tried=" in (text := await text_of(kafka, name)) and "pause=" in text
     _, old = await life(kafka, name, "single", until=ask(), python=OLD_PYTHON, PYTHONPATH=str(release.packages))
-    keeps_the_pause = release.name in ("2c68d70f", "d5b3f259")
+    keeps_the_pause = release.name not in ("b6f9a05", "495befe", "364d440")
     # The first release has no finished offsets.
     assert old == {"b6f9a05": [*range(3, 11)]}.get(release.name, [10] if keeps_the_pause else [3, 10])
     assert ("v=2" in await text_of(kafka, name)) == (release.name not in ("b6f9a05", "495befe"))
