@@ -45,6 +45,17 @@ def walk(command, path):
 walk(typer.main.get_command(program), "streamfw")
 """
 
+ROUTES = """
+from streamfw import App
+from streamfw.dashboard.application import Dashboard
+from streamfw.observe.http.server import _application
+
+for name, web in ("dashboard", Dashboard(App())._web), ("process", _application(None, None, True)):
+    for route in web.routes:
+        for method in getattr(route, "methods", ["GET"]):
+            print(name, method, route.path)
+"""
+
 
 def test_names_and_signatures(release):
     old = release.then(HERE / "surface.py", "members", stdin=json.dumps(offered_by(RELEASES[release.name])))
@@ -63,6 +74,14 @@ def test_a_break_is_found():
 def test_commands_and_flags(release):
     old, new = (set(run("-c", COMMANDS).splitlines()) for run in (release.then, release.now))
     assert "streamfw dlq purge --all" in old
+    assert old - new == set()
+
+
+@since("d5b3f259")
+def test_http_routes(release):
+    old = set(release.then("-c", ROUTES).splitlines())
+    new = set(release.now("-c", ROUTES).splitlines())
+    assert {"dashboard POST /login", "process GET /metrics"} <= old
     assert old - new == set()
 
 
