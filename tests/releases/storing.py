@@ -10,6 +10,7 @@ import asyncpg
 from streamfw import App, DeadLetter, Message, Retry, subscriber
 
 got = []
+HEADERS = {"tenant": "ä", "note": " two\nlines"}  # NATS has another format for a value like the second
 
 
 async def until(condition):
@@ -32,12 +33,12 @@ async def queues(store, url, name, form=""):
 
     @subscriber(source(name, form), attempts=3)
     async def handle(number: int, message: Message):
-        got.append([number, message.message_id, message.key, message.headers.get("tenant")])
+        got.append([number, message.message_id, message.key, *map(message.headers.get, HEADERS)])
         return DeadLetter("no") if store and number == 2 else None
 
     async def publish(app, *numbers):
         for number in numbers:
-            await app.publish(name, number, message_id=f"m{number}", key="ключ", headers={"tenant": "ä"})
+            await app.publish(name, number, message_id=f"m{number}", key="ключ", headers=HEADERS)
 
     async with App(handle, name=name, brokers={"default": url}).running() as app:
         if store:
@@ -55,6 +56,7 @@ async def queues(store, url, name, form=""):
 async def retries(store, url, name, form):
     """With and without an order, a message has failed. With an order, another waits behind it. A third is delayed."""
     plain, ordered = f"{name}-plain", f"{name}-ordered"
+    delayed = [] if form == "nats" else ["delayed"]  # NATS leaves delays to a store
 
     @subscriber(source(plain, form), attempts=1000)
     @subscriber(source(ordered, form), attempts=1000, ordered_by="key")
@@ -67,10 +69,11 @@ async def retries(store, url, name, form):
             await app.publish(plain, "failed")
             await app.publish(ordered, "first", key="k")
             await app.publish(ordered, "second", key="k")
-        await until(lambda: len({text for text, _ in got}) >= (2 if store else 4))
+        await until(lambda: len({text for text, _ in got}) >= (2 if store else 3 + len(delayed)))
     if store:
         async with App(brokers={"default": url}).running() as app:
-            await app.publish(plain, "delayed", delay=0.5)
+            for text in delayed:
+                await app.publish(plain, text, delay=0.5)
 
 
 async def features(store, url, dsn, name):
@@ -172,9 +175,32 @@ async def slots(store, url, dsn, name):
     await sql.close()
 
 
+async def epochs(store, url, store_url, name):
+    """Groups of Kafka read five records, and after the upgrade three more. A name says where the epoch is."""
+    from streamfw import Shared
+    from streamfw.features.shared import replica
+    from streamfw_kafka import Topic
+
+    async def read(source, group):
+        numbers = []
+
+        @subscriber(source, group=group)
+        async def handle(number: int):
+            numbers.append(number)
+
+        async with App(handle, brokers={"default": url, "db": store_url}).running():
+            await until(lambda: len(numbers) >= (5 if store else 3))
+        got.append([group, sorted(numbers)])
+
+    await read(name, "commit")
+    await read(Shared(Topic(name), store="db"), "journal")
+    replica.SNAPSHOT_AFTER = 0
+    await read(Shared(Topic(name), store="db"), "snapshot")
+
+
 if __name__ == "__main__":
     program, phase, *arguments = sys.argv[1:]
-    programs = {"queues": queues, "retries": retries, "features": features, "slots": slots}
+    programs = {"queues": queues, "retries": retries, "features": features, "slots": slots, "epochs": epochs}
     asyncio.run(programs[program](phase == "store", *arguments))
     print(json.dumps(got))
     gc.freeze()  # freeing all modules at the exit would take a fifth of the time

@@ -12,7 +12,8 @@ from storing import until
 
 from streamfw import App, DeadLetter, Message, subscriber
 from streamfw.jobs import Finished, Jobs, Progress
-from streamfw.outbox import Outbox
+from streamfw.message import Outgoing
+from streamfw.outbox import Outbox, Tracked
 
 HOUR = 3600
 
@@ -188,8 +189,75 @@ async def held(store, url):
     return handled
 
 
+async def pauses(store, url):
+    """Two groups are paused: one of the database itself, and one of a broker that cannot keep pauses."""
+    from streamfw.app.pausing import pause_groups, pause_of, resume_groups
+
+    handled = []
+
+    @subscriber("own", broker="db")
+    @subscriber("other")
+    async def handle(text: str):
+        handled.append(text)
+
+    async def change_all(change):
+        for reader in built.subscribers:
+            pause = pause_of(reader.subscription, reader.broker, built.brokers[reader.broker])
+            await change(app.connection("db"), {pause: reader.subscription})
+
+    app = App(handle, name="released", brokers={"default": "memory://first", "db": url}, store="db")
+    built = app.build()
+    async with app.running():
+        if store:
+            return await change_all(pause_groups)
+        await app.publish("own", "own", broker="db")
+        await app.publish("other", "other")
+        await until(lambda: handled or all(reader.diagnosis.state == "paused" for reader in app.snapshot().subscribers))
+        while_paused = list(handled)
+        await change_all(resume_groups)
+        await until(lambda: len(handled) >= 2)
+    return {"while paused": while_paused, "resumed": sorted(handled)}
+
+
+async def marks(store, url, other_url, sender):
+    """A publish has its mark in the database at `url`. A copy of it waits, and so does a repetition of the same send.
+
+    A second publish is still with its `sender`, or `Tracked` has just sent it.
+    """
+    handled = {}
+
+    async def handle(text: str, message: Message):
+        handled[text] = message.headers
+
+    if sender == "outbox":
+        options = {"brokers": {"default": url, "db": other_url}, "store": "db"}
+        reader = subscriber("events", ordered_by="key", transactional="default")(handle)
+        worker = App(reader, name="released", outbox=Outbox(always=True), **options)
+        web = App(name="released", outbox=Outbox(always=True, relay=False), **options)
+    else:
+        tracked = Tracked("db", ["events"], again=HOUR)
+        options = {"brokers": {"default": other_url, "db": url}, "publish_middleware": [tracked]}
+        reader = subscriber("events", ordered_by="key", middleware=[tracked])(handle)
+        worker = App(reader, name="released", **options)
+        web = App(name="released", **options)
+
+    async with worker.running():
+        if store:
+            await worker.publish("events", "first", message_id="m", key="k")
+        await until(lambda: ("first" if store else "second") in handled)
+    if store:
+        sends = {b'"copy"': handled["first"].merged({"streamfw-send": "another"}), b'"same send"': handled["first"]}
+        async with web.running():
+            for body, headers in sends.items():
+                message = Outgoing(name="events", body=body, message_id="m", key="k", headers=headers)
+                assert not any(await web.connection().publish([message]))
+            await web.publish("events", "second", message_id="m", key="k")
+    return [[text, "streamfw-publish" in headers] for text, headers in handled.items()]
+
+
 if __name__ == "__main__":
     program, phase, *arguments = sys.argv[1:]
-    running = {"jobs": jobs, "outbox": outbox, "held": held}[program](phase == "store", *arguments)
+    programs = {"jobs": jobs, "outbox": outbox, "held": held, "pauses": pauses, "marks": marks}
+    running = programs[program](phase == "store", *arguments)
     print(json.dumps(asyncio.run(asyncio.wait_for(running, 200))))
     gc.freeze()  # freeing all modules at the exit would take a fifth of the time

@@ -8,7 +8,9 @@ from datetime import UTC, datetime, timedelta
 import django
 from django.core.management import call_command
 
+from streamfw import App
 from streamfw.integrations.django import tasks
+from streamfw.jobs.listing import list_jobs
 
 if django.VERSION >= (6,):
     from django.tasks import task
@@ -28,6 +30,11 @@ async def work_off(*ids):
         for id in ids:
             while not (await shout.aget_result(id)).is_finished:  # noqa: ASYNC110, only the store knows
                 await asyncio.sleep(0.02)
+
+
+async def ids_of(name):
+    async with App(broker="django://").running() as app:
+        return {job.id for job in (await list_jobs(app.connection(), name=name)).jobs}
 
 
 def store():
@@ -50,5 +57,6 @@ def open_stored():
         if one.is_finished:
             end = one.errors[-1].exception_class_path if one.errors else one.return_value
         found[text] = [one.status, one.args, one.kwargs, len(one.errors), len(one.worker_ids), end]
+    found["listed by name"] = asyncio.run(ids_of("shop.tasks.shout")) == set(ids.values())
     later = shout.get_result(ids["later"]).task
     print(json.dumps(found | {"priority and days": [later.priority, (later.run_after - datetime.now(UTC)).days]}))

@@ -1,11 +1,16 @@
 """Each release stores data on the real servers, and today's code opens it."""
 
+import asyncio
 import json
+from concurrent.futures import ThreadPoolExecutor
 from uuid import uuid4
 
 import pytest
 
 from tests.django.conftest import make_project as make_project
+from tests.helpers import eventually_blocking
+from tests.kafka.consume.test_kafka_past import append, batches_in, segment
+from tests.services.redis_cluster import own_cluster
 from tests.sqs.kit import Server, bodies
 
 from .conftest import HERE, OLDEST, cases_since, since
@@ -14,6 +19,7 @@ from .conftest import HERE, OLDEST, cases_since, since
 pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("releases")]
 # The kinds of brokers, each with the first release that stores its data in these tests.
 WITH_RETRIES = dict.fromkeys(["sqlite", "postgres", "mysql", "redis", "postgres-log"], "364d440")
+WITH_RETRIES |= dict.fromkeys(["nats", "redis-cluster"], "d2b1d6aa")
 WITH_QUEUES = WITH_RETRIES | dict.fromkeys(["postgres", "kafka", "rabbit"], OLDEST)
 ON_EACH_STORE = pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 
@@ -30,6 +36,12 @@ def stored_and_opened(release, program, *arguments):
 
 
 @pytest.fixture
+def own_redis_cluster(services_directory):
+    with own_cluster(services_directory) as cluster:
+        yield cluster
+
+
+@pytest.fixture
 def url(kind, request, tmp_path, monkeypatch):
     match kind:
         case "sqlite":
@@ -39,19 +51,22 @@ def url(kind, request, tmp_path, monkeypatch):
             return request.getfixturevalue("database").dsn
         case "kafka":
             monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__CREATE_TOPICS", "true")
-    return request.getfixturevalue("own_redis" if kind == "redis" else kind).url
+        case "redis" | "redis-cluster" | "nats":
+            return request.getfixturevalue(f"own_{kind.replace('-', '_')}").url
+    return request.getfixturevalue(kind).url
 
 
 @on_brokers(WITH_QUEUES)
 def test_positions_messages_and_dead_letters(release, kind, url):
     got = stored_and_opened(release, "queues", url, f"released-{uuid4().hex[:8]}", kind)
-    assert sorted(got) == [[number, f"m{number}", "ключ", "ä"] for number in (2, 3, 4)]
+    assert sorted(got) == [[number, f"m{number}", "ключ", "ä", " two\nlines"] for number in (2, 3, 4)]
 
 
 @on_brokers(WITH_RETRIES)
 def test_attempts_order_and_delays(release, kind, url):
     got = stored_and_opened(release, "retries", url, "released", kind)
-    assert sorted(got) == [["delayed", False], ["failed", True], ["first", True], ["second", False]]
+    delayed = [] if kind == "nats" else [["delayed", False]]
+    assert sorted(got) == [*delayed, ["failed", True], ["first", True], ["second", False]]
     assert got.index(["first", True]) < got.index(["second", False])
 
 
@@ -92,6 +107,26 @@ def test_a_gap_and_an_unfinished_change_of_shards(release, database):
     assert got[:2] == [["gaps", 1, "healthy", False], ["gaps", 0, "healthy", True]]
     for row in range(8):
         assert [version for id, version in got[2:] if id == row] == ["before", "after", "upgraded"]
+
+
+@on_brokers({"kafka": "d2b1d6aa"})
+async def test_stored_leader_epochs_reveal_lost_records(release, kind, own_kafka, database):
+    """During the upgrade, the server loses two records that the release has read. New records take their offsets."""
+    kafka = own_kafka.facts
+    name = await kafka.create_topic("released", 1)
+    arguments = (f"{kafka.url}?create_topics=true", f"{database.dsn}&auto_migrate=true", name)
+    await append(kafka, name, range(5))
+    await asyncio.to_thread(release.then, HERE / "storing.py", "epochs", "store", *arguments)
+
+    await asyncio.to_thread(own_kafka.kill)
+    data = segment(own_kafka, name).read_bytes()
+    segment(own_kafka, name).write_bytes(data[: batches_in(data)[3]])
+    await asyncio.to_thread(own_kafka.start)
+    await kafka.leader(name)
+    await append(kafka, name, [10, 11, 12])
+
+    got = await asyncio.to_thread(release.now, HERE / "storing.py", "epochs", "open", *arguments)
+    assert json.loads(got) == [[group, [10, 11, 12]] for group in ("commit", "journal", "snapshot")]
 
 
 @pytest.fixture
@@ -151,7 +186,27 @@ def test_held_outbox_rows(release, kind, store):
         assert got[name] == [[number, f"{name} {number}", "ключ", "ä"] for number in range(4)]
 
 
-@pytest.mark.soak_for(kind=["postgres", "mysql"])  # other databases
+@since("d2b1d6aa")
+@ON_EACH_STORE
+def test_paused_groups(release, kind, store):
+    assert in_the_store(release, "pauses", store) == {"while paused": [], "resumed": ["other", "own"]}
+
+
+@pytest.mark.soak_for(sender="tracked", kind=["postgres", "mysql"])  # the same table
+@since("d2b1d6aa")
+@ON_EACH_STORE
+@pytest.mark.parametrize("sender", ["outbox", "tracked"])
+def test_marks_of_publishes(release, kind, store, sender, tmp_path):
+    got = in_the_store(release, "marks", store, f"sqlite:///{tmp_path}/other.db", sender)
+    assert got == [["same send", True], ["second", True]]
+
+
+def call_in(project, run, function, **options):
+    """Call a function of the project's `tasks.py` with `Release.then` or `Release.now`."""
+    program = f"import django; django.setup(); from shop import tasks; tasks.{function}()"
+    return run("-c", program, cwd=project.path, DJANGO_SETTINGS_MODULE="settings", **options)
+
+
 @since("d5b3f259")
 @ON_EACH_STORE
 def test_tasks_of_django(release, kind, make_project):
@@ -163,13 +218,56 @@ def test_tasks_of_django(release, kind, make_project):
         _OPTIONS = {"attempts": 2, "backoff": Backoff(first=0)}
         TASKS = {"default": {"BACKEND": "streamfw.integrations.django.tasks.Backend", "OPTIONS": _OPTIONS}}
     """)
-    in_the_project = {"cwd": project.path, "DJANGO_SETTINGS_MODULE": "settings"}
-    program = "import django; django.setup(); from shop import tasks; tasks.{}()"
-    stored = release.then("-c", program.format("store"), **in_the_project)
-    assert json.loads(release.now("-c", program.format("open_stored"), stdin=stored, **in_the_project)) == {
+    stored = call_in(project, release.then, "store")
+    assert json.loads(call_in(project, release.now, "open_stored", stdin=stored)) == {
         "done": ["SUCCESSFUL", ["done"], {"mark": "ä"}, 0, 1, "DONE"],
         "failed": ["FAILED", ["failed"], {"mark": "ä"}, 2, 2, "builtins.ValueError"],
         "waiting": ["SUCCESSFUL", ["waiting"], {"mark": "ä"}, 0, 1, "WAITING"],
         "later": ["READY", ["later"], {"mark": "ä"}, 0, 0, None],
         "priority and days": [7, 3],
+        "listed by name": True,
     }
+
+
+@pytest.fixture
+def project(kind, make_project):
+    """A project whose tasks have options."""
+    made = make_project(kind)
+    made.write({"shop/tasks.py": (HERE / "storing_task_options.py").read_text()})
+    made.settings("""
+        _OPTIONS = {
+            "tasks": {"shop.tasks.unique": {"unique": True}, "shop.tasks.locked": {"lock": "customer-{customer}"}},
+        }
+        TASKS = {"default": {"BACKEND": "streamfw.integrations.django.tasks.Backend", "OPTIONS": _OPTIONS}}
+    """)
+    return made
+
+
+@pytest.mark.soak_for(kind=["postgres", "mysql"])  # other databases
+@since("d2b1d6aa")
+@ON_EACH_STORE
+def test_schedules_and_unique_keys_of_tasks(release, kind, project):
+    """Today's code makes up for missed firings only if it recognises the stored name and rule of each schedule."""
+    project.settings("""
+        _OPTIONS["schedules"] = {
+            "yearly": {"task": "shop.tasks.unique", "cron": "0 3 1 7 *", "args": ["cron"]},
+            "daily": {"task": "shop.tasks.unique", "every": 86400, "args": ["every"]},
+        }
+    """)
+    waiting_ids = call_in(project, release.then, "store")
+    table = "streamfw.schedule" if kind == "postgres" else "streamfw_schedule"
+    project.sql(f"update {table} set fired = fired - 400 * 86400")
+    assert call_in(project, release.now, "open_stored") == waiting_ids
+
+
+@pytest.mark.soak_for(kind=["postgres", "mysql"])  # other databases
+@since("d2b1d6aa")
+@ON_EACH_STORE
+def test_a_task_waits_for_a_lock_that_the_release_holds(release, kind, project):
+    with ThreadPoolExecutor() as threads:
+        holder = threads.submit(call_in, project, release.then, "hold_lock")
+        eventually_blocking(lambda: holder.done() or (project.path / "held").exists(), 120)
+        assert not holder.done(), holder.result()
+        project.settings('TASKS["default"]["QUEUES"] = ["default", "other"]')  # the holder does not read the new queue
+        assert json.loads(call_in(project, release.now, "wait_for_lock")) == [False]
+        holder.result()
