@@ -18,7 +18,15 @@ from streamfw_postgres.sessions.settings import Isolation, Pooled
 
 from .scripts import literal
 
-__all__ = ["BlockingPool", "Pool", "SyncPool", "link_of", "refuse_standby", "require_same_database"]
+__all__ = [
+    "BlockingPool",
+    "Pool",
+    "SyncPool",
+    "link_of",
+    "refuse_standby",
+    "require_isolation",
+    "require_same_database",
+]
 
 T = TypeVar("T")
 _LEVELS: Final[tuple[Isolation, ...]] = ("serializable", "repeatable_read", "read_committed")
@@ -91,6 +99,26 @@ async def refuse_standby(loan: Loan, link: Pooled) -> None:
         with suppress(*DRIVER_ERRORS):
             await link.execute("select")  # psycopg notices the end only now
         raise BrokerUnavailable("Postgres: the ORM's connection leads to a read-only standby")
+
+
+async def require_isolation(link: Pooled, isolation: Isolation) -> None:
+    """Give at least this level to a transaction that a listener of the ORM has begun.
+
+    Raises `BrokerRefused` if the listener has run a query at a weaker level, because the first query fixes the level.
+    """
+    if isolation == "read_committed" or not link.is_in_transaction():
+        return
+    current = await link.fetchval("show transaction_isolation")
+    wanted = isolation.replace("_", " ")
+    if current in (wanted, "serializable"):
+        return
+    try:
+        await link.execute(f"set transaction isolation level {wanted}")
+    except asyncpg.ActiveSQLTransactionError as error:
+        raise BrokerRefused(
+            f"Postgres: a listener of the ORM's engine has run a query in {current}, so the handler's transaction "
+            f"cannot have the broker's isolation={isolation!r}: give the engine isolation_level={wanted.upper()!r}"
+        ) from error
 
 
 async def require_same_database(link: Pooled, pool: HandlerPool) -> None:

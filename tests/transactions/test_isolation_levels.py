@@ -1,0 +1,137 @@
+"""Every transaction of a backlog has the promised isolation level, also one that the previous commit has begun."""
+
+import asyncpg
+import pytest
+from sqlalchemy import NullPool, create_engine, event, text
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.orm import sessionmaker
+
+from streamfw import App, SharedCommit, subscriber
+from streamfw.errors import BrokerRefused
+from streamfw.orm.sqlalchemy import Sessions
+from streamfw_postgres import Queue, Transaction
+from tests.helpers import eventually
+from tests.own_tables.kit import JOB, NewJob, Postgres, jobs
+from tests.postgres.store.test_sessions import handler_of
+
+from .sites import Site
+
+BACKLOG = 4
+WAYS = {
+    "lease": ("job", {}),
+    "rowlock": (Queue("job", form="rowlock"), {}),
+    "advisory": (Queue("job", form="advisory"), {}),
+    "shared commit": ("job", {"commit": SharedCommit(2)}),
+    "own lease": (jobs("lease"), {}),
+    "own rowlock": (jobs("rowlock"), {}),
+    "other broker": ("job", {"broker": "other", "transactional": "default"}),
+}
+
+
+@pytest.mark.parametrize("level", ["read committed", "repeatable read", "serializable"])
+@pytest.mark.parametrize("way", WAYS)
+async def test_handlers_on_postgres_have_the_brokers_level(database, migrated, way, level):
+    source, options = WAYS[way]
+    isolation = level.replace(" ", "_")
+    other_level = "repeatable read" if level == "serializable" else "serializable"
+    seen = []
+
+    @subscriber(source, **{"transactional": True, "prefetch": 50, **options})
+    async def work(job: NewJob, db: Transaction):
+        try:
+            async with db.transaction(isolation=isolation):
+                seen.append(await db.fetchval("show transaction_isolation"))
+        except asyncpg.InterfaceError as error:  # the driver believes in another level
+            seen.append(error)
+
+    with Postgres(database) as db:
+        await db.sql(JOB, f"alter database {database.database} set default_transaction_isolation = '{other_level}'")
+    async with App(work, brokers={"default": db.broker(isolation=isolation), "other": "memory://"}).running() as app:
+        await app.publish_many("job", [{"n": 1}] * BACKLOG, broker=options.get("broker", "default"))
+        await eventually(lambda: len(seen) >= BACKLOG)
+    assert set(seen) == {level}
+
+
+@pytest.mark.parametrize(
+    ("form", "pool_mode"),
+    [("lease", "session"), ("advisory", "session"), ("rowlock", "session"), ("rowlock", "transaction")],
+)
+async def test_settlements_on_postgres_stay_in_read_committed(database, migrated, form, pool_mode):
+    """At a stricter level, the claims and settlements of two processes would fail each other."""
+
+    @subscriber("job", prefetch=1)
+    async def work(number: int): ...
+
+    with Postgres(database) as db:
+        await db.sql(
+            f"alter database {database.database} set default_transaction_isolation = serializable",
+            "create table seen (level text default current_setting('transaction_isolation'))",
+            "create function note() returns trigger language plpgsql as "
+            "'begin insert into public.seen default values; return null; end'",
+            "create trigger note after delete on streamfw.message for each row execute function note()",
+        )
+        async with db.running(work, form=form, pool_mode=pool_mode, isolation="repeatable_read") as app:
+            await app.publish_many("job", range(BACKLOG))
+            await db.has(BACKLOG, "seen")
+        assert await db.column("select distinct level from seen") == ["read committed"]
+
+
+async def level_of_session(database, blocking, of_engine, of_listener):
+    """Return a handler's level under a broker with repeatable read. `of_listener`: the engine's first statement."""
+    site = Site("postgresql", database)
+    engine = (create_engine if blocking else create_async_engine)(
+        site.engine_url(blocking), isolation_level=of_engine, poolclass=NullPool
+    )
+    if of_listener:
+        event.listen(getattr(engine, "sync_engine", engine), "begin", lambda db: db.exec_driver_sql(of_listener))
+    sessions = Sessions((sessionmaker if blocking else async_sessionmaker)(engine))
+    seen = set()
+
+    def work(session, number):
+        seen.add(session.scalar(text("show transaction_isolation")))
+
+    handler = handler_of("def" if blocking else "async", work)
+    broker = site.with_options(isolation="repeatable_read")
+    await site.handled(App(handler, broker=broker, components=[sessions]), range(2))
+    (level,) = seen
+    return level
+
+
+drivers = pytest.mark.parametrize("blocking", [False, True], ids=["asyncpg", "psycopg"])
+
+
+@drivers
+@pytest.mark.parametrize(
+    ("of_engine", "of_listener", "level"),
+    [
+        ("READ COMMITTED", None, "repeatable read"),
+        (None, "set local shop.tenant = 7", "repeatable read"),
+        (None, "set transaction isolation level serializable", "serializable"),
+        ("REPEATABLE READ", "select 1", "repeatable read"),
+    ],
+)
+async def test_a_session_on_postgres_has_the_stricter_level(
+    database, migrated, blocking, of_engine, of_listener, level
+):
+    assert await level_of_session(database, blocking, of_engine, of_listener) == level
+
+
+@drivers
+async def test_a_listener_that_fixes_a_weaker_level_on_postgres_is_refused(database, migrated, blocking):
+    with pytest.raises(BrokerRefused, match="isolation_level='REPEATABLE READ'"):
+        await level_of_session(database, blocking, None, "select 1")
+
+
+@pytest.mark.parametrize("kind", ["async", "def"])
+async def test_handlers_on_mysql_see_what_others_commit_meanwhile(mysql, kind):
+    site = Site("mysql", mysql)
+    count = text("select count(*) from sale")
+    new_rows = []
+
+    def work(session, number):
+        before = session.scalar(count)
+        site.sql(f"insert into sale values ({number})")
+        new_rows.append(session.scalar(count) - before)
+
+    await site.handled(App(handler_of(kind, work), broker=site.with_options()), range(BACKLOG))
+    assert new_rows == [1] * BACKLOG
