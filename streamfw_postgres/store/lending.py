@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Coroutine, Iterable, Sequence
 from contextlib import suppress
 from typing import Annotated, Any, Final, TypeAlias, TypeVar, cast
@@ -24,9 +25,11 @@ __all__ = [
     "SyncPool",
     "link_of",
     "refuse_standby",
-    "require_isolation",
     "require_same_database",
+    "warn_of_weaker_isolation",
 ]
+
+logger = logging.getLogger("streamfw.postgres")
 
 T = TypeVar("T")
 _LEVELS: Final[tuple[Isolation, ...]] = ("serializable", "repeatable_read", "read_committed")
@@ -101,24 +104,21 @@ async def refuse_standby(loan: Loan, link: Pooled) -> None:
         raise BrokerUnavailable("Postgres: the ORM's connection leads to a read-only standby")
 
 
-async def require_isolation(link: Pooled, isolation: Isolation) -> None:
-    """Give at least this level to a transaction that a listener of the ORM has begun.
+async def warn_of_weaker_isolation(link: Pooled, isolation: Isolation) -> None:
+    """Warn if a listener of the ORM has begun the transaction below this level.
 
-    Raises `BrokerRefused` if the listener has run a query at a weaker level, because the first query fixes the level.
+    The level is not raised here. If the listener has run a query, that attempt would abort the transaction.
     """
     if isolation == "read_committed" or not link.is_in_transaction():
         return
     current = await link.fetchval("show transaction_isolation")
     wanted = isolation.replace("_", " ")
-    if current in (wanted, "serializable"):
-        return
-    try:
-        await link.execute(f"set transaction isolation level {wanted}")
-    except asyncpg.ActiveSQLTransactionError as error:
-        raise BrokerRefused(
-            f"Postgres: a listener of the ORM's engine has run a query in {current}, so the handler's transaction "
-            f"cannot have the broker's isolation={isolation!r}: give the engine isolation_level={wanted.upper()!r}"
-        ) from error
+    if current not in (wanted, "serializable"):
+        text = (
+            "a listener of the ORM's engine begins transactions in %s, so handlers do not get the broker's "
+            "isolation=%r: give the engine isolation_level=%r"
+        )
+        logger.warning(text, current, isolation, wanted.upper())
 
 
 async def require_same_database(link: Pooled, pool: HandlerPool) -> None:

@@ -35,7 +35,7 @@ from streamfw_postgres.sessions.pool import HandlerPool, end, is_ended
 from streamfw_postgres.sessions.settings import NOT_YOURS, Isolation, Pooled, handler_cut, limits_of
 from streamfw_postgres.sessions.silence import has_real_pid
 
-from .lending import link_of, refuse_standby, require_isolation, require_same_database
+from .lending import link_of, refuse_standby, require_same_database, warn_of_weaker_isolation
 from .scripts import Statement, run_script
 
 __all__ = ["GUARD", "OWN_ROLE", "UNGUARD", "PooledTransaction", "PostgresUnit", "Publisher", "forget_transaction"]
@@ -183,8 +183,8 @@ class PooledTransaction(PostgresUnit):
         try:
             if self.loan is not None:
                 await refuse_standby(self.loan, self.link)
-                await require_isolation(self.link, pool.isolation)
             if lender is not None and lender not in pool.lenders:
+                await warn_of_weaker_isolation(self.link, pool.isolation)
                 await require_same_database(self.link, pool)
                 if await has_real_pid(self.link):
                     pool.direct.add(lender)

@@ -7,7 +7,6 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import sessionmaker
 
 from streamfw import App, SharedCommit, subscriber
-from streamfw.errors import BrokerRefused
 from streamfw.orm.sqlalchemy import Sessions
 from streamfw_postgres import Queue, Transaction
 from tests.helpers import eventually
@@ -105,21 +104,24 @@ drivers = pytest.mark.parametrize("blocking", [False, True], ids=["asyncpg", "ps
     ("of_engine", "of_listener", "level"),
     [
         ("READ COMMITTED", None, "repeatable read"),
-        (None, "set local shop.tenant = 7", "repeatable read"),
         (None, "set transaction isolation level serializable", "serializable"),
         ("REPEATABLE READ", "select 1", "repeatable read"),
     ],
 )
 async def test_a_session_on_postgres_has_the_stricter_level(
-    database, migrated, blocking, of_engine, of_listener, level
+    database, migrated, blocking, of_engine, of_listener, level, caplog
 ):
     assert await level_of_session(database, blocking, of_engine, of_listener) == level
+    assert "isolation_level" not in caplog.text
 
 
 @drivers
-async def test_a_listener_that_fixes_a_weaker_level_on_postgres_is_refused(database, migrated, blocking):
-    with pytest.raises(BrokerRefused, match="isolation_level='REPEATABLE READ'"):
-        await level_of_session(database, blocking, None, "select 1")
+@pytest.mark.parametrize("statement", ["select 1", "set local shop.tenant = 7"])
+async def test_a_listener_that_begins_at_a_weaker_level_on_postgres_is_named(
+    database, migrated, blocking, statement, caplog
+):
+    assert await level_of_session(database, blocking, None, statement) == "read committed"
+    assert caplog.text.count("give the engine isolation_level='REPEATABLE READ'") == 1
 
 
 @pytest.mark.parametrize("kind", ["async", "def"])
