@@ -369,7 +369,7 @@ def test_a_stranger_runs_it(tmp_path: Path, mode: str) -> None:
     run = partial(
         subprocess.run, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=50, check=False
     )
-    sound = run([*command, "Mine and (health or whole or drain or settling)"])
+    sound = run([*command, "Mine and (test_health or whole or drain or settling)"])
     assert sound.returncode == 0, sound.stdout
     assert "skipped" not in sound.stdout
     collected = run([*command, "health", "--collect-only"]).stdout

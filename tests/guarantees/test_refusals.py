@@ -146,14 +146,14 @@ async def is_sent(send, number):
     return True
 
 
-async def assert_outlasts(refusal, server, app, send, handled, caplog):
+async def assert_outlasts(refusal, server, app, send, handled, caplog, logged=None):
     async with app.running():
         await send(0)
         await eventually(lambda: 0 in handled)
         await administer(server, refusal.begin, server.cut)
         try:
             await eventually(lambda: refusal.cause in repr(app.health()) and not app.health().ok)
-            await eventually(lambda: refusal.cause in caplog.text)
+            await eventually(lambda: (logged or refusal.cause) in caplog.text)
         finally:
             await administer(server, refusal.end)
         await eventually(lambda: is_sent(send, 1))
@@ -200,10 +200,17 @@ async def test_so_is_every_other_refusal(cell_name, server, tmp_path, caplog):
 @cells("", ["postgres_lease-key", "postgres_rowlock-none"])
 @pytest.mark.parametrize("pooled", [True])
 async def test_also_behind_a_pooler(cell_name, server, tmp_path, caplog):
-    """PgBouncer keeps the reason of its server to itself, and gives one of its own."""
+    """PgBouncer keeps the reason of its server to itself, and gives one of its own.
+
+    The log has only the first error of the outage, which may be that of the cut connection.
+    """
     for refusal in server.refusals[:-1]:
         await assert_outlasts(
-            refusal._replace(cause="was closed: "), server, *shop(cell_name, server, tmp_path), caplog
+            refusal._replace(cause="was closed: "),
+            server,
+            *shop(cell_name, server, tmp_path),
+            caplog,
+            logged="fetching: Postgres: ",
         )
 
 

@@ -40,9 +40,9 @@ def test_letters_that_were_written_to_break_the_terminal(kafka: Kafka, run: Run,
 
     async def bury() -> str:
         dead = f"{await topic(kafka, 1)}.dead"
-        await kafka.create_topic(dead, 1)
+        await kafka.create_topic(dead, 1, message_timestamp_after_max_ms=2**62)
         identity = b"\x1b[31mred\xff\n"
-        await fill(kafka, dead, [b"[" * 100_000], headers=[(MESSAGE_ID, identity)], timestamp_ms=-(10**15))
+        await fill(kafka, dead, [b"[" * 100_000], headers=[(MESSAGE_ID, identity)], timestamp_ms=10**15)
         async with desk(kafka.url) as asked:
             assert not await asked.publish(dead, b"{}", message_id="second", headers={"\x1b[2J\udcff": "v"})
         return dead
@@ -50,7 +50,7 @@ def test_letters_that_were_written_to_break_the_terminal(kafka: Kafka, run: Run,
     code, out, error = run("dlq", verb, asyncio.run(bury()), "--limit", "5")
     assert (code, error) == (0, "")
     assert "\\x1b[31mred\\udcff" in out
-    assert "-1e+12" in out
+    assert "1e+12" in out
     assert "second" in out
     assert "\x1b" not in out
     out.encode()  # nothing is left that is no text
@@ -179,7 +179,7 @@ async def test_a_damaged_record_stops_its_partition_alone_and_a_seek_steps_over_
 @pytest.mark.soak
 async def test_damage_that_was_on_the_way_is_read_again(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
     name = await filled(kafka, 3000)
-    batches = buffers._batches
+    batches = buffers.readable_batches
     faults = [700, 30, 3, 0]  # records that are read before it
 
     def sometimes(tp: Any, response: Any) -> Iterator[Iterator[Any]]:
@@ -198,7 +198,7 @@ async def test_damage_that_was_on_the_way_is_read_again(kafka: Kafka, monkeypatc
     async def handle(number: int) -> None:
         handled.append(number)
 
-    monkeypatch.setattr(buffers, "_batches", sometimes)
+    monkeypatch.setattr(buffers, "readable_batches", sometimes)
     app = app_of(kafka, handle, name=new_name("group"))
     async with app.running():
         await eventually(lambda: len(handled) >= 3000)
