@@ -44,7 +44,7 @@ if _typing.TYPE_CHECKING:
     from .vocabulary.parameters import Attempt, Borrowed, DeliveryField, Header, LastAttempt, State, UnitConnection
     from .vocabulary.router import Router
 
-__version__ = "0.6.0"  # the build reads the version of the package from this line
+__version__ = "0.7.0.dev0"  # the build reads the version of the package from this line
 
 __all__ = [
     "TOMBSTONE",

@@ -82,7 +82,7 @@ class NatsConnection(Administration, Retrying, Discarding, Connection):
         """Create the first groups of a name together, and warn of settings that lose messages."""
         own = [one for one in subscriptions if not one.elsewhere and not one.name.startswith(INBOXES)]
         warnings: list[str] = []
-        if own and self._client.settings.replicas > 1 and (await self._client.wire()).version <= (2, 9):
+        if own and self._client.settings.replicas > 1 and (await self._client.wire()).version < (2, 10):
             warnings.append(_OLD_CLUSTER)
         for subscription in own:
             self._refuse_mistakes(subscription)

@@ -54,6 +54,7 @@ class StreamConfig(msgspec.Struct):
 class StreamState(msgspec.Struct):
     messages: int = 0
     last_seq: int = 0
+    consumer_count: int = 0
     subjects: dict[str, int] | None = None
 
 

@@ -214,6 +214,11 @@ class Topology:
         """Return the settings of a group's stream and consumer that can lose messages, or that overrule an option."""
         stream = await self._jetstream.stream(group.stream)
         found = list(_stream_warnings(stream)) if stream else []
+        if stream is not None and await self._restart_can_lose(stream):
+            found.append(
+                f"the stream {group.stream!r} has several groups, and at a restart NATS before 2.9.16 can delete their "
+                "waiting messages if one group has not finished its first ones: upgrade the server"
+            )
         config, source, dead_letter = info.config, subscription.source, subscription.dead_letter
         if config.max_deliver > 0:
             found.append(
@@ -232,6 +237,16 @@ class Topology:
         if dead_letter is not None:
             found += await self._letter_warnings(dead_letter)
         return found
+
+    async def _restart_can_lose(self, stream: StreamInfo) -> bool:
+        """At its start, an old server purges such a stream up to the lowest ack floor, and takes a floor of 0 for none.
+
+        See ``checkForOrphanMsgs`` in the source of nats-server 2.9.15.
+        """
+        if stream.config.retention != "interest" or stream.state.consumer_count < 2:
+            return False
+        wire = await self._jetstream.client.wire()
+        return wire.version < (2, 9, 16)
 
     async def _letter_warnings(self, name: str) -> list[str]:
         stream = await self.find(name)

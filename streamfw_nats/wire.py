@@ -101,10 +101,10 @@ class Wire:
         return self._client.max_payload
 
     @property
-    def version(self) -> tuple[int, int]:
-        """The server's major and minor version."""
+    def version(self) -> tuple[int, int, int]:
+        """The server's major, minor and patch version."""
         version = self._client.connected_server_version
-        return version.major, version.minor
+        return version.major, version.minor, version.patch
 
     async def connect(self, **options: Any) -> None:
         """Log in with these options of nats-py. Raises `BrokerError`. Call `close` in any case."""

@@ -50,6 +50,11 @@ class Servers:
         streams = self._server.api("STREAM.NAMES", {"subject": NAME})["streams"]
         return streams and self.consumers() == sorted(durable_of(NAME, group) for group in GROUPS)
 
+    def all_groups_have_caught_up(self):
+        """Until that has happened once, a restart of NATS before 2.9.16 can lose messages; see docs/nats.md."""
+        states = [self._server.api(f"CONSUMER.INFO.{self.stream()}.{name}") for name in self.consumers()]
+        return all(state["ack_floor"]["stream_seq"] and not state["num_ack_pending"] for state in states)
+
     def kill_a_node(self, chance):
         """Kill the leader of the stream or of a group, and start it again. In half of the cases, the others elect a
         leader first."""
@@ -82,6 +87,7 @@ async def nats_run(server, directory, seed, faults, waves):
                 await members.until_begun(name)
             await eventually(lambda: asyncio.to_thread(servers.has_all_groups))
             tasks.create_task(publish(app, waves, pace, unknown))
+            await eventually(lambda: asyncio.to_thread(servers.all_groups_have_caught_up))
             for fault in plan:
                 name = chance.choice(members.names)
                 await members.until_begun(name)

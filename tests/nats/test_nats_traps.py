@@ -288,3 +288,18 @@ async def test_a_retry_whose_confirm_is_lost_is_not_taken_from_its_next_process(
         assert await first.settle(taken, Retry(0)) == []
         (status,) = await first.connection.queues()
     assert (again.attempt, status.waiting, status.in_work) == (2, 0, 1)
+
+
+async def test_a_restart_keeps_the_backlog_of_an_idle_group_or_the_app_warns(own_nats):
+    async with member_of(broker_of(own_nats), group="absent") as idle:
+        assert not await idle.connection.expect([idle.subscription])
+    async with member_of(broker_of(own_nats)) as member:
+        warnings = await member.connection.expect([member.subscription])
+        await member.send("orders", *[b"x"] * 5)
+        await member.acknowledge(await member.take(5))
+
+    for _ in range(10):  # the loss needs the idle group first in the server's random order, as in 7 of 8 starts
+        own_nats.stop()
+        own_nats.start()
+    is_lost = own_nats.api(f"STREAM.INFO.{STREAM}")["state"]["messages"] < 5
+    assert is_lost == any("upgrade the server" in text for text in warnings)
