@@ -1,14 +1,14 @@
-# The two commands: `make demo` (the main job on real input) and `make test` (everything).
+# The two commands: `make demo` (the main job on real input) and `make test`. tests/README.md has the other tests.
 # They install what they need into .venv; system packages by apt where we are root, else the message names them.
 
-BROKER ?= postgres+embedded://.cache/demo
 PY := .venv/bin/python
-# Four workers suit two cores: much of their time they wait. Servers are shared between them.
-WORKERS ?= 4
+# These numbers suit two cores: workers wait much of their time, most of all in the matrix. They share the servers.
+WORKERS ?= $(if $(filter matrix,$@),10,6)
 # Tests start hundreds of interpreters, and each would compile all sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo quick test browser newest lowest fuzz soak lint bench docs schema clean
+.NOTPARALLEL:
+.PHONY: demo test test-all test-rest matrix browser coverage django newest lowest fuzz soak lint bench docs schema clean
 
 .venv/.%: pyproject.toml scripts/setup
 	scripts/setup $*
@@ -31,60 +31,69 @@ demo: .venv/.base
 	$(PY) -m examples.webhooks --broker sqlite:///.cache/demo.db $(ARGS)
 else
 demo: .venv/.$(if $(filter kafka%,$(BROKER)),kafka,$(if $(filter amqp%,$(BROKER)),rabbit,$(if $(filter redis%,$(BROKER)),redis,$(if $(filter nats%,$(BROKER)),nats,$(if $(filter mysql% mariadb%,$(BROKER)),mysql,base)))))
-	$(PY) -m examples.webhooks --broker "$(BROKER)" $(ARGS)
+	$(PY) -m examples.webhooks --broker "$(or $(BROKER),postgres+embedded://.cache/demo)" $(ARGS)
 endif
 
-# The core on the memory broker, without servers.
-quick: .venv/.test
-	$(PY) -m pytest -n 3 --quick tests/unit tests/conformance/test_memory.py $(ARGS)
+# What the tests of each BROKER need besides Python. Without a BROKER, the tests need everything.
+SERVERS := postgres mysql kafka rabbit redis nats
+$(foreach server,$(SERVERS),$(eval NEEDS_$(server) := .venv/.$(server)-server))
+NEEDS_mixed := $(SERVERS:%=.venv/.%-server) .venv/.lint .venv/.tools
+NEEDS := .venv/.test $(NEEDS_$(or $(BROKER),mixed))
 
-# The tests that are marked `soak` also use the type checkers, Chromium, npm and a JDK.
-SOAK_TOOLS := .venv/.lint .venv/.browser .venv/.soak
-TOOLS_FOR_ARGS := $(if $(filter --soak,$(ARGS)),$(SOAK_TOOLS))
-$(SOAK_TOOLS): | .venv/.test
+PYTEST = -m pytest -n $(WORKERS) --dist loadgroup $(if $(BROKER),--broker '$(BROKER)')
+TEST_ALL := --command test --command test-rest
 
-test: .venv/.test $(TOOLS_FOR_ARGS)
-	$(PY) -m pytest -n $(WORKERS) --dist loadgroup $(ARGS)
+test: .venv/.test
+	$(PY) $(PYTEST) --command test $(ARGS)
 
-# The dashboard and Django's admin in Chromium.
+test-all: $(NEEDS)
+	$(PY) $(PYTEST) $(TEST_ALL) $(ARGS)
+
+# `test-rest` is `test-all` without `test`.
+test-rest matrix: $(NEEDS)
+	$(PY) $(PYTEST) --command $@ $(ARGS)
+
 browser: .venv/.test .venv/.browser
-	$(PY) -m pytest --soak tests/dashboard/test_browser.py tests/django/test_admin_in_a_browser.py $(ARGS)
+	$(PY) -m pytest --command browser $(ARGS)
 
-# The second environments have no tools for the site.
-NO_SITE := --deselect tests/unit/test_rendered_docs.py::test_the_site_builds_and_loads_nothing_from_elsewhere
+# The branches that `make test` reaches, or `make test-all` with a BROKER.
+coverage: .venv/.test .venv/.coverage $(NEEDS_$(BROKER))
+	$(PY) $(PYTEST) $(if $(BROKER),$(TEST_ALL),--command test) --cov --cov-report term --cov-report html $(ARGS)
 
-# The newest environment has no browser.
-NO_BROWSER := --ignore tests/django/test_admin_in_a_browser.py
+# The second environments have no tools for the site, and no type checkers.
+NO_SITE := --deselect tests/unit/test_rendered_docs.py::test_the_site_builds_and_loads_nothing_from_elsewhere --ignore tests/unit/test_typing.py
 
-# Where tests use Django. Each has "django" in its id.
+# Where tests use Django. Each has "django" in its id. The newest environment has no browser.
 WITH_DJANGO := tests/django tests/transactions tests/own_tables tests/mysql tests/postgres/store tests/newcomer
+NO_BROWSER := --ignore tests/django/test_admin_in_a_browser.py
+NEWEST := .cache/newest/bin/python
 
-# The quick tests, those of SQLite and all of Django, on the newest Django and the newest Python that can be installed, or
-# on NEWEST_PYTHON. Then a slice of the tests on conda-forge's RabbitMQ and MySQL, and on a current NATS.
-newest: .venv/.test
+# Django's tests on the newest Django and the newest Python that can be installed, or on NEWEST_PYTHON.
+django: $(NEEDS)
 	scripts/other-venv newest
-	.cache/newest/bin/python -m pytest -n 3 $(NO_SITE) --quick tests/unit tests/conformance/test_memory.py $(ARGS)
-	.cache/newest/bin/python -m pytest -n 3 tests/sqlite tests/conformance/test_sqlite.py tests/faults/test_sqlite_faults.py $(ARGS)
-	.cache/newest/bin/python -m pytest -n 3 tests/own_tables -k 'not mysql and not postgres' $(ARGS)
-	.cache/newest/bin/python -m pytest -n 3 --soak -k django $(WITH_DJANGO) $(NO_BROWSER) $(ARGS)
-	@echo "passed on $$(.cache/newest/bin/python --version) with Django $$(.cache/newest/bin/python -m django --version)"
+	$(NEWEST) $(PYTEST) -k django $(WITH_DJANGO) $(NO_BROWSER) $(ARGS)
+	@echo "passed on $$($(NEWEST) --version) with Django $$($(NEWEST) -m django --version)"
+
+# The core and SQLite on that Python. Then a slice of the tests on conda-forge's servers, and on a current NATS.
+newest: django
+	$(NEWEST) $(PYTEST) --command test tests/unit tests/conformance/test_memory.py $(ARGS)
+	$(NEWEST) $(PYTEST) --broker core tests/sqlite tests/own_tables tests/conformance/test_sqlite.py tests/faults/test_sqlite_faults.py $(ARGS)
 	scripts/newest-servers $(ARGS)
 
-# Resolves all extras beside other packages. Then the tests of `make test` on the lowest versions that pyproject.toml
+# Resolves all extras beside other packages. Then the tests of `make test-all` on the lowest versions that pyproject.toml
 # allows. With ARGS, those of AsyncAPI are left out.
-lowest: .venv/.test $(TOOLS_FOR_ARGS)
+lowest: $(NEEDS)
 	scripts/other-venv lowest
 	.cache/lowest/bin/python scripts/beside.py
 	$(if $(ARGS),,PYTHONPATH=$(CURDIR)/.cache/lowest/asyncapi .cache/lowest/bin/python -m pytest -n 2 tests/asyncapi)
-	TEST_RELEASES_PYTHON=$(CURDIR)/$(PY) .cache/lowest/bin/python -m pytest -n $(WORKERS) --dist loadgroup $(NO_SITE) --ignore tests/asyncapi $(ARGS)
+	TEST_RELEASES_PYTHON=$(CURDIR)/$(PY) .cache/lowest/bin/python $(PYTEST) $(TEST_ALL) $(NO_SITE) --ignore tests/asyncapi $(ARGS)
 
 # Ten minutes for each of our parsers. ARGS='--seconds 20 --only journal' is shorter.
 fuzz: .venv/.test .venv/.fuzz
 	$(PY) -m tests.fuzz $(ARGS)
 
-# About five hours: the fault suites, a fifth of the tests that are marked `soak`, `make fuzz` and `make lowest`. It resumes
-# where it was stopped, and writes docs/reliability/results.json. ARGS=--help shows how to run a part.
-soak: .venv/.test
+# The fault suites. It resumes where it was stopped, and writes docs/reliability/results.json. ARGS=--help has the options.
+soak: .venv/.test $(NEEDS_mixed)
 	$(PY) -m tests.faults.soak --at-once 3 $(ARGS)
 
 lint: .venv/.test .venv/.lint

@@ -1,55 +1,124 @@
-"""A plugin that reads the markers by which `make quick`, `make test` and `make soak` choose their tests."""
+"""A plugin that gives each case its command and its broker. README.md in this folder explains the markers."""
 
 from __future__ import annotations
 
 import re
-import zlib
+from collections import Counter
+from pathlib import Path
 
 import pytest
 
+TESTS = Path(__file__).parent
+
+SERVERS = {  # each server's marker, and the value of BROKER that installs it
+    "postgres": "postgres",
+    "postgres15": "postgres",
+    "pgbouncer": "postgres",
+    "mysql": "mysql",
+    "kafka": "kafka",
+    "rabbit": "rabbit",
+    "redis": "redis",
+    "nats": "nats",
+}
+BROKERS = ("core", *dict.fromkeys(SERVERS.values()), "mixed")
+COMMANDS = ("test", "test-rest", "matrix", "browser")
+
+_OTHER_NAMES = {  # parameters that stand for servers
+    "database": ["postgres"],
+    "database15": ["postgres15"],
+    "postgresql": ["postgres"],
+    "rabbit_stream": ["postgres"],
+    "shared_log": ["postgres"],
+    "shared_topic": ["postgres", "kafka"],
+}
+_EMBEDDED = "postgres"  # pip installs this server, so every command has it
+_LEFT_OUT = pytest.StashKey[dict[str, int]]()
+_SOLE_CASE = pytest.StashKey[bool]()
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--soak", action="store_true", help="also run the tests that are marked `soak`")
-    parser.addoption("--quick", action="store_true", help="only run fast tests that need no server")
-    parser.addoption("--portion", metavar="K/N", help="divide the tests into N portions, and run only the Kth")
+    parser.addoption("--command", action="append", choices=COMMANDS, help="run only the cases of this make target")
+    parser.addoption("--broker", choices=BROKERS, help="run only this broker's cases; `core` has memory and SQLite")
 
 
-@pytest.hookimpl(wrapper=True)  # before `-m` and pytest-xdist read the markers
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]):
-    kept, dropped = [], []
-    portion = portion_of(config.getoption("--portion") or "1/1")
-    for item in items:
-        if any(_has_values(item, marker.kwargs) for marker in item.iter_markers("soak_for")):
-            item.add_marker("soak")
-        if item.name.startswith("test_many_killers["):  # each of about 70 deaths waits for a lease
-            item.add_marker(pytest.mark.timeout(1800))
-        if "own_rabbit" in item.fixturenames:
-            item.add_marker(pytest.mark.xdist_group("own-rabbit"))
-        if _is_wanted(config, item) and is_in_portion(item.nodeid, *portion):
-            kept.append(item)
-        else:
-            dropped.append(item)
-    config.hook.pytest_deselected(items=dropped)
-    items[:] = kept
-    return (yield)
+def command_of(item: pytest.Item) -> str:
+    markers = _markers(item)
+    if "browser" in markers:
+        return "browser"
+    if "long" in markers:
+        return "matrix"
+    if "repetition" in markers:
+        return "test-rest" if _SOLE_CASE in item.stash else "matrix"
+    if "slow" in markers or "tools" in markers or _installed_brokers(markers):
+        return "test-rest"
+    return "test"
 
 
-def portion_of(text: str) -> tuple[int, int]:
-    """Return the number of a portion and the count of all portions."""
-    found = re.fullmatch(r"(\d+)/(\d+)", text)
-    if not found or not 1 <= int(found[1]) <= int(found[2]):
-        raise pytest.UsageError(f"--portion {text}: write K/N with K from 1 to N, such as 3/20")
-    return int(found[1]), int(found[2])
+def broker_of(item: pytest.Item) -> str:
+    markers = _markers(item)
+    brokers = _installed_brokers(markers)
+    if len(brokers) > 1 or "tools" in markers:
+        return "mixed"
+    if brokers:
+        return brokers.pop()
+    return "postgres" if _EMBEDDED in markers else "core"
 
 
-def is_in_portion(test_id: str, number: int, count: int) -> bool:
-    """A test's id alone decides its portion, so adding a test moves no other test."""
-    return zlib.crc32(test_id.encode()) % count == number - 1
+def _markers(item: pytest.Item) -> set[str]:
+    return {marker.name for marker in item.iter_markers()}
 
 
-def _has_values(item: pytest.Item, values: dict[str, object]) -> bool:
-    """Say whether each named parameter of the test has the given value. A list gives several values to choose from."""
-    parameters = item.callspec.params if hasattr(item, "callspec") else {}
+def _installed_brokers(markers: set[str]) -> set[str]:
+    return {SERVERS[name] for name in markers & SERVERS.keys() if name != _EMBEDDED}
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_pycollect_makeitem(collector: pytest.Module | pytest.Class, obj: object):
+    """Mark the cases of one function. This hook sees all of them, even if the command line names only one."""
+    cases = yield
+    if isinstance(obj, type) or not isinstance(cases, list) or not cases:
+        return cases
+    if _repeats_a_promise(collector, obj):
+        return []
+    for case in cases:
+        _add_implied_markers(case)
+    is_inherited = obj.__module__ != collector.module.__name__
+    if not is_inherited:
+        _keep_one_out_of_the_matrix(cases)
+    return cases
+
+
+def _repeats_a_promise(collector: pytest.Module | pytest.Class, function: object) -> bool:
+    """tests/guarantees runs the kit's promises on every broker. Other suites have them only with `runs_promises`."""
+    return hasattr(function, "check") and not getattr(collector.cls, "runs_promises", False)
+
+
+def _add_implied_markers(case: pytest.Function) -> None:
+    for server in _named_servers(case):
+        case.add_marker(server)
+    for marker in list(case.iter_markers("cases")):
+        if _has_values(case, marker.kwargs):
+            for name in marker.args:
+                case.add_marker(name)
+    if "own_rabbit" in case.fixturenames:
+        case.add_marker(pytest.mark.xdist_group("own-rabbit"))
+
+
+def _named_servers(case: pytest.Function) -> set[str]:
+    """Return the servers that the case's folder or id names. In tests/unit, such a name is only text."""
+    words = set()
+    if case.path.is_relative_to(TESTS):
+        words.add(case.path.relative_to(TESTS).parts[0])
+    if hasattr(case, "callspec") and "unit" not in words:
+        words.update(re.split(r"[-_ ]", case.callspec.id))
+        for parameter in case.callspec.id.split("-"):
+            words.update(_OTHER_NAMES.get(parameter, ()))
+    return words & SERVERS.keys()
+
+
+def _has_values(case: pytest.Function, values: dict[str, object]) -> bool:
+    """Say whether each named parameter of the case has the given value. A list gives several values to choose from."""
+    parameters = case.callspec.params if hasattr(case, "callspec") else {}
     for name, value in values.items():
         choices = value if isinstance(value, list) else [value]
         if name not in parameters or parameters[name] not in choices:
@@ -57,17 +126,63 @@ def _has_values(item: pytest.Item, values: dict[str, object]) -> bool:
     return True
 
 
-def _repeats_a_promise(item: pytest.Item) -> bool:
-    """tests/guarantees runs the kit's promises on every form. Other suites do so only with `runs_promises`."""
-    is_promise = hasattr(getattr(item, "function", None), "check")
-    return is_promise and not getattr(getattr(item, "cls", None), "runs_promises", False)
+def _keep_one_out_of_the_matrix(cases: list[pytest.Function]) -> None:
+    short = [case for case in cases if not case.get_closest_marker("long")]
+    if short and all(case.get_closest_marker("repetition") for case in short):
+        short[0].stash[_SOLE_CASE] = True
 
 
-def _is_wanted(config: pytest.Config, item: pytest.Item) -> bool:
-    if _repeats_a_promise(item):
-        return False
-    if item.get_closest_marker("soak"):
-        return config.getoption("--soak")
-    if config.getoption("--quick"):
-        return not item.get_closest_marker("slow") and "services_directory" not in item.fixturenames
-    return True
+def _commands(config: pytest.Config) -> list[str]:
+    """Without `--command`, the paths on the command line run whole. A bare `pytest` is `make test`."""
+    if commands := config.getoption("--command"):
+        return commands
+    if config.args_source is pytest.Config.ArgsSource.ARGS or config.getoption("--broker"):
+        return list(COMMANDS)
+    return ["test"]
+
+
+@pytest.hookimpl(trylast=True)  # after `-k` and `-m`
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    commands = _commands(config)
+    broker = config.getoption("--broker")
+    kept = []
+    dropped = []
+    for item in items:
+        if command_of(item) in commands and broker in (None, broker_of(item)):
+            kept.append(item)
+        else:
+            dropped.append(item)
+    config.hook.pytest_deselected(items=dropped)
+    items[:] = kept
+
+    config.stash[_LEFT_OUT] = dict(Counter(map(_command_line, dropped)))
+    if hasattr(config, "workeroutput"):
+        config.workeroutput["left_out"] = config.stash[_LEFT_OUT]
+
+
+def _command_line(item: pytest.Item) -> str:
+    command = command_of(item)
+    if command == "test-rest":
+        return f"make test-all BROKER={broker_of(item)}"
+    return f"make {command}"
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_testnodedown(node) -> None:
+    """Under pytest-xdist, only the workers collect. A worker that crashed has no output."""
+    if left_out := getattr(node, "workeroutput", {}).get("left_out"):
+        node.config.stash[_LEFT_OUT] = left_out
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    left_out = config.stash.get(_LEFT_OUT, {})
+    if not left_out:
+        return
+    terminalreporter.section("cases that were left out, and their commands")
+    for line, count in sorted(left_out.items()):
+        terminalreporter.line(f"{count:6} {line}")
+    if _commands(config) == ["test"]:
+        terminalreporter.line(
+            "Next: `make test-all` installs the other servers, and adds their tests and the slow ones."
+        )

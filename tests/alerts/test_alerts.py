@@ -143,6 +143,7 @@ def metrics_of(rule):
     return set(re.findall(r"streamfw_(\w+)", rule["expr"]))
 
 
+@pytest.mark.tools
 def test_the_command_prints_rules_that_promtool_accepts(tmp_path, capsys):
     alerts()
     (tmp_path / "rules.yaml").write_text(capsys.readouterr().out)
@@ -160,6 +161,7 @@ def test_opentelemetry_exports_every_metric_of_the_rules():
     assert {f"streamfw_{name}" for rule in RULES.values() for name in metrics_of(rule)} <= KNOWN.keys()
 
 
+@pytest.mark.tools
 @pytest.mark.parametrize("rules", ["today", *cases_since("2c68d70f")])
 async def test_todays_and_saved_rules_on_the_whole_output_of_an_app(rules, tmp_path):
     file = FILE
@@ -195,6 +197,7 @@ async def test_todays_and_saved_rules_on_the_whole_output_of_an_app(rules, tmp_p
     assert "SUCCESS" in run("test", "rules", tmp_path / "tests.yaml")
 
 
+@pytest.mark.tools
 def test_a_server_with_two_names_has_one_alert(tmp_path):
     async def ship(order: int) -> None: ...
 
@@ -266,6 +269,8 @@ def alert_of(job, rule, values, labels):
     return {"exp_labels": kept | rule["labels"], "exp_annotations": texts}
 
 
+@pytest.mark.postgres
+@pytest.mark.tools
 async def test_alerts_fire_and_stay_silent_on_the_series_of_a_real_app(server, sql, tmp_path):
     """Each case is a job of its own, so promtool evaluates the rules once for all cases."""
     labels = await exported(server)

@@ -122,7 +122,7 @@ def test_a_changed_type_in_each_direction(old, new, sent, received):
         assert any(expected in one for one in theirs) if expected else theirs == [], found
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_change_is_named_whenever_the_new_decoder_refuses_an_old_message():
     documents = {name: document_of(App(taking(kind))) for name, (kind, *_) in shop.BODIES.items()}
     for new, (kind, *_) in shop.BODIES.items():

@@ -55,7 +55,7 @@ def schema(name):
     return {"$ref": f"#/components/schemas/{name}"}
 
 
-@pytest.mark.soak  # it starts node
+@pytest.mark.tools
 def test_the_official_parser_accepts_them(capsys, monkeypatch):
     monkeypatch.setattr(sys, "path", list(sys.path))
     texts = {}
@@ -136,7 +136,7 @@ def test_the_order_of_declarations_has_no_effect(document):
     assert json.dumps(document_of(shop.brokers(shop.HANDLERS[::-1]))) == json.dumps(document)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_another_process_gives_the_same_text(bodies):
     code = f"import json, streamfw.asyncapi as a, {shop.__name__} as s; print(json.dumps(a.document_of(s.bodies())))"
     root, environment = ASYNCAPI_PARSER.parents[2], os.environ | {"PYTHONHASHSEED": "7"}

@@ -23,9 +23,9 @@ DRIVERS = {
     "postgres": ("postgresql+asyncpg", "postgresql+psycopg"),
     "mysql": ("mysql+asyncmy", "mysql+pymysql"),
 }
-IN_MAKE_TEST = {"redis-sqlite"}
+NAMED = {"redis-sqlite"}
 PAIRS = [
-    pytest.param(broker, store, marks=() if f"{broker}-{store}" in IN_MAKE_TEST else pytest.mark.soak)
+    pytest.param(broker, store, marks=() if f"{broker}-{store}" in NAMED else pytest.mark.repetition)
     for broker in BROKERS
     for store in DRIVERS
 ]
@@ -187,7 +187,8 @@ asyncio.run(main(int(sys.argv[1])))
 """
 
 
-@pytest.mark.soak
+@pytest.mark.long
+@pytest.mark.kafka
 @pytest.mark.parametrize("store", ["postgres"])
 def test_the_guide_moves_the_shop_from_postgres_to_kafka_under_traffic(shop):
     def publisher(name):

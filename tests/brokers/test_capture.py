@@ -29,7 +29,7 @@ from tests.kafka.kafka_kit import new_name, read
 from tests.services.kafka import Kafka
 from tests.services.postgres import Postgres, free_port
 
-pytestmark = pytest.mark.usefixtures("migrated")
+pytestmark = [pytest.mark.postgres, pytest.mark.usefixtures("migrated")]
 
 
 class Order(msgspec.Struct):
@@ -52,6 +52,7 @@ async def sql(database: Postgres) -> AsyncIterator[asyncpg.Connection[Any]]:
         await connection.close()
 
 
+@pytest.mark.kafka
 @pytest.mark.parametrize("envelope", ["change", "row", "cloudevents", "debezium"])
 async def test_changes_reach_kafka(
     database: Postgres, sql: asyncpg.Connection[Any], kafka: Kafka, envelope: Envelope
@@ -112,6 +113,7 @@ async def test_changes_reach_kafka(
         assert (old["op"], old["after"]["at"]) == ("r", noon * 1e6), "microseconds"
 
 
+@pytest.mark.kafka
 async def test_a_refused_topic_makes_no_dead_letters(database, sql, kafka):
     prefix = new_name()
     topic = await kafka.create_topic(f"{prefix}.Order_Items")
@@ -126,6 +128,7 @@ async def test_a_refused_topic_makes_no_dead_letters(database, sql, kafka):
         assert [one.key for one in await eventually(lambda: read(kafka, topic), 30)] == [b'{"id":1}']
 
 
+@pytest.mark.slow
 async def test_the_order_survives_failures(
     database: Postgres, sql: asyncpg.Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -157,6 +160,7 @@ async def test_the_order_survives_failures(
         await eventually(lambda: {key: row["item"] for key, row in copy.items() if row is not None} == rows, 30)
 
 
+@pytest.mark.slow
 def test_from_a_file(database: Postgres, tmp_path: Path) -> None:
     """Without any code."""
 

@@ -55,7 +55,7 @@ on_each_server = pytest.mark.parametrize(
 )
 
 
-@pytest.mark.soak_for(kind=["kafka", "rabbit", "redis"])
+@pytest.mark.cases("repetition", kind=["kafka", "rabbit", "redis"])
 @on_each_server
 def test_what_waits_on_a_real_server(
     kind: str, fixture: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -114,7 +114,7 @@ app = App(ship, ping, name="shop")
 """
 
 
-@pytest.mark.soak_for(kind=["kafka", "postgres", "rabbit", "redis", "nats"])
+@pytest.mark.cases("repetition", kind=["kafka", "postgres", "rabbit", "redis", "nats"])
 @on_each_server
 def test_the_mistakes_of_a_first_hour(
     kind: str,
@@ -156,7 +156,6 @@ def test_the_mistakes_of_a_first_hour(
     assert len(out.splitlines()) < 40
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(("kind", "fixture"), [("postgres", "database"), ("redis", "own_redis")])
 def test_status_explains_a_wildcard(
     kind: str, fixture: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -178,6 +177,7 @@ def test_status_explains_a_wildcard(
     assert "purge" not in out
 
 
+@pytest.mark.rabbit
 def test_rabbitmq_without_an_app(rabbit: Rabbit, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run = commands_on(rabbit.url, tmp_path, monkeypatch, columns=300)
     code, _, error = run("status")

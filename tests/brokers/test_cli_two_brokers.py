@@ -7,6 +7,8 @@ import pytest
 
 from tests.brokers.cli_kit import commands_on
 
+pytestmark = [pytest.mark.slow, pytest.mark.postgres]
+
 
 @pytest.fixture
 def two(databases, database, tmp_path, monkeypatch):
@@ -32,7 +34,6 @@ def letters(run, *urls):
     return [len(json.loads(run("dlq", "--json", "list", "orders.dead", "--broker", url)[1])) for url in urls]
 
 
-@pytest.mark.soak
 def test_options_before_the_subcommand_count(two):
     run, _, configured, staging = two
     purge = ("purge", "orders.dead", "--all", "--yes")

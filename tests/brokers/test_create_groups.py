@@ -16,8 +16,11 @@ from tests.brokers.store_kit import collector
 from tests.helpers import eventually
 
 
+@pytest.mark.postgres
+@pytest.mark.cases("rabbit", kind="stream")
+@pytest.mark.cases("kafka", kind=["topic", "shared topic"])
 @pytest.mark.parametrize(
-    "kind", ["topic", *(pytest.param(one, marks=pytest.mark.soak) for one in ("shared topic", "log", "stream"))]
+    "kind", ["topic", *(pytest.param(one, marks=pytest.mark.repetition) for one in ("shared topic", "log", "stream"))]
 )
 async def test_a_group_that_starts_at_the_end_starts_where_it_was_created(kind, request, database, migrated):
     name, brokers = f"orders-{os.urandom(4).hex()}", {"default": database.dsn, "db": database.dsn}
@@ -43,7 +46,8 @@ async def test_a_group_that_starts_at_the_end_starts_where_it_was_created(kind, 
     assert sorted(got) == [2, 3]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
+@pytest.mark.postgres
 async def test_a_process_for_one_table_creates_only_the_slots_of_other_groups(database, migrated):
     got, group = [], f"shop_{os.urandom(4).hex()}"
 

@@ -30,6 +30,8 @@ from tests.postgres.postgres_kit import kit
 from tests.rabbit.rabbit_broker_kit import outgoing, raw
 from tests.services.proxy import Proxy
 
+pytestmark = pytest.mark.postgres
+
 QUICK = Backoff(first=0.001, jitter=False)
 modes = pytest.mark.parametrize("mode", ["transactional", "done", "claim"])
 
@@ -242,6 +244,7 @@ async def test_an_earlier_mark_does_not_count_for_a_later_record(database):
         assert await marks.add("c", [before, later]) == [later]
 
 
+@pytest.mark.kafka
 async def test_a_kafka_topic_that_is_created_again(kafka, database):
     name, seen = await kafka_apps.topic(kafka, 1), []
     app = reader(on(database), seen, source=name, broker=kafka_apps.broker_of(kafka))
@@ -272,6 +275,7 @@ async def without_ids(app, numbers):
     assert not any(await app.forward(messages))
 
 
+@pytest.mark.rabbit
 async def test_rabbit_messages_without_ids(rabbit, database, caplog):
     seen = []
     async with reader(on(database), seen, source=RabbitQueue("orders"), broker=rabbit.url).running() as app:
@@ -281,6 +285,7 @@ async def test_rabbit_messages_without_ids(rabbit, database, caplog):
     assert caplog.text.count("has no id") == 1
 
 
+@pytest.mark.rabbit
 async def test_a_rabbit_stream_that_is_created_again(rabbit, database):
     seen = []
     for numbers in ([1, 2, 3], [4, 5, 6, 7]):

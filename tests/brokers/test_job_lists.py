@@ -36,7 +36,7 @@ async def walked(connection, limit, **filters):
     return jobs
 
 
-@pytest.mark.soak_for(kind="postgres")
+@pytest.mark.cases("repetition", kind="postgres")
 @pytest.mark.parametrize("kind", STORES)
 async def test_the_list_shows_what_get_shows(kind, request, monkeypatch):
     @subscriber("a", workers=4, backoff=Backoff(first=3600, max=3600))
@@ -267,7 +267,7 @@ class Postgres:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("size", [10_000, pytest.param(1_000_000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("size", [10_000, pytest.param(1_000_000, marks=pytest.mark.repetition)])
 @pytest.mark.parametrize("kind", [Sqlite, MySql, Postgres], ids=["sqlite", "mysql", "postgres"])
 async def test_a_page_reads_no_more_rows_in_a_large_table(kind, size, request):
     async with App(broker=store_url(kind.__name__.lower(), request)).running():
@@ -302,7 +302,7 @@ async def test_a_page_reads_no_more_rows_in_a_large_table(kind, size, request):
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("size", [5000, pytest.param(200_000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("size", [5000, pytest.param(200_000, marks=pytest.mark.repetition)])
 @pytest.mark.parametrize("kind", [Sqlite, MySql, Postgres], ids=["sqlite", "mysql", "postgres"])
 async def test_a_list_of_one_task_reads_no_more_rows_in_a_large_table(kind, size, request):
     async with App(broker=store_url(kind.__name__.lower(), request)).running():

@@ -37,7 +37,7 @@ async def gone(records, *keys):
     return not await records.read(keys)
 
 
-@pytest.mark.soak_for(url="postgres")
+@pytest.mark.cases("repetition", url="postgres")
 @pytest.mark.parametrize("failure", ["retrying", "dead", "expired"])
 async def test_the_records_of_a_set_last_as_long_as_its_final_message(url, failure):
     keep, mended, sums = timedelta(seconds=0.05), asyncio.Event(), []
@@ -99,7 +99,7 @@ async def test_a_set_whose_final_message_will_not_come_back_is_removed(url):
         await eventually(lambda: gone(JobStore.of(connection).jobs(), id, f"{id}.0", f"{id}.1", f"{id}.then"))
 
 
-@pytest.mark.soak_for(url="postgres")
+@pytest.mark.cases("repetition", url="postgres")
 async def test_the_id_of_a_set_has_one_meaning(url):
     may_end, finals = asyncio.Event(), {}
 

@@ -36,7 +36,7 @@ def site(request, tmp_path):
     return options, lambda: closing(connect())
 
 
-@pytest.mark.soak_for(site=["postgres", "postgres beside"])
+@pytest.mark.cases("repetition", site=["postgres", "postgres beside"])
 async def test_records_commit_with_the_caller(site):
     options, connect = site
     seen = []
@@ -71,7 +71,7 @@ async def test_records_commit_with_the_caller(site):
         await eventually(lambda: sorted(seen) == [0, 2])
 
 
-@pytest.mark.soak_for(site=["postgres", "postgres beside"])
+@pytest.mark.cases("repetition", site=["postgres", "postgres beside"])
 async def test_records_commit_with_the_handler(site):
     published, merged = [], []
 
@@ -127,7 +127,7 @@ async def test_a_cancellation_that_the_handler_has_not_seen_rolls_it_back(site, 
         assert [await jobs.get(one) is None for one in published] == [True, False]
 
 
-@pytest.mark.soak_for(site=["postgres", "postgres beside"])
+@pytest.mark.cases("repetition", site=["postgres", "postgres beside"])
 async def test_delayed_and_unique_jobs(site):
     @subscriber("q")
     async def work(number: int) -> int:

@@ -22,10 +22,10 @@ GUIDE = Page(ROOT / "docs" / "moving.md")
 CHECK, CREATE, BEFORE_START, BEFORE_STOP = (shlex.split(one.code)[1:] for one in GUIDE.blocks if one.language == "sh")
 STORE, PUBLISHERS, ALIAS = (one.code for one in GUIDE.blocks if one.language == "toml")
 OLD, NEW = "postgres://localhost/shop", "kafka://localhost:9092"
-IN_MAKE_TEST = {"sqlite-redis"}
+NAMED = {"sqlite-redis"}
 DATABASES = ("sqlite", "postgres", "mysql")
 MOVES = [
-    pytest.param(store, broker, marks=() if f"{store}-{broker}" in IN_MAKE_TEST else pytest.mark.soak)
+    pytest.param(store, broker, marks=() if f"{store}-{broker}" in NAMED else pytest.mark.repetition)
     for store in DATABASES
     for broker in ("redis", "nats", "rabbit", "kafka", *DATABASES)
     if broker != store
@@ -241,6 +241,7 @@ def postponing():
     return App(postpone, name="shop")
 
 
+@pytest.mark.rabbit
 async def test_a_retry_remains_on_rabbitmq(rabbit, tmp_path, monkeypatch):
     run = commands_on(rabbit.url, tmp_path, monkeypatch, columns=200)
     async with postponing().running() as app:

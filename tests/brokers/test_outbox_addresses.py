@@ -34,7 +34,7 @@ async def remind(app, number, key="customer", **options):
     return await app.publish_unique("remind", number, key, delay=HOUR, **options)
 
 
-@pytest.mark.soak_for(site=["mysql", "postgres"], relay=[False])
+@pytest.mark.cases("repetition", site=["mysql", "postgres"], relay=[False])
 @pytest.mark.parametrize("relay", [True, False])
 @pytest.mark.parametrize(("before", "after"), [("a", "ab"), ("ab", "a"), ("abc", "cde")])
 async def test_waiting_messages_are_found_with_another_list_of_servers(site, before, after, relay):  # noqa: F811
@@ -128,7 +128,7 @@ def transaction(request, tmp_path):
     return run
 
 
-@pytest.mark.soak_for(site=["mysql"])
+@pytest.mark.cases("repetition", site=["mysql"])
 @pytest.mark.parametrize("site", ["sqlite", "mysql", "postgres"], indirect=True)
 async def test_an_app_that_does_not_run_finds_a_key_in_the_callers_transaction(site, transaction):  # noqa: F811
     async with site.app(Cluster([], "z")).running():

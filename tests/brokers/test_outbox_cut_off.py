@@ -59,7 +59,8 @@ async def failing(stack, app, cable, fault):
     return sent + await publish(app, ["placed", "ship"], [1], KEYS)
 
 
-@pytest.mark.soak_for(site=["mysql", "postgres-wal"], fault=["unseen"])
+@pytest.mark.slow
+@pytest.mark.cases("repetition", site=["mysql", "postgres-wal"], fault=["unseen"])
 @pytest.mark.parametrize(
     ("fault", "other_address"), [("refused", False), ("hanging", False), ("refused", True), ("unseen", False)]
 )
@@ -97,6 +98,7 @@ async def test_held_rows_leave_a_relay_that_hangs(sqlite_site):  # noqa: F811
     assert by_key(got) == by_key(sent)
 
 
+@pytest.mark.slow
 async def test_relays_that_are_all_cut_off_keep_their_keys(sqlite_site, monkeypatch, caplog):  # noqa: F811
     looks, look = [], relay.Reach.look
     monkeypatch.setattr(relay.Reach, "look", lambda *arguments: looks.append(1) or look(*arguments))
@@ -128,7 +130,7 @@ async def test_a_relay_that_returns_stays_paused(sqlite_site):  # noqa: F811
         assert all(one.running for one in app.snapshot().subscribers)
 
 
-@pytest.mark.soak
+@pytest.mark.repetition
 @pytest.mark.parametrize("hangs", [False, True])
 @pytest.mark.parametrize("site", ["postgres"], indirect=True)
 @pytest.mark.parametrize("server", ["redis", "nats", "rabbit"])

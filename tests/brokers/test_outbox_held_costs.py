@@ -35,7 +35,7 @@ def tries(login):
     return Counter(int(one.body) for one in login.tried)
 
 
-@pytest.mark.soak_for(delay=[0.01])
+@pytest.mark.cases("repetition", delay=[0.01])
 @pytest.mark.parametrize(
     ("key_of", "relays", "delay"), [(str, 1, 0), (lambda _: None, 2, 0), (lambda n: str(n % 3), 2, 0.01)]
 )
@@ -66,6 +66,7 @@ async def test_relays_share_the_pause_between_two_probes(sqlite_site, monkeypatc
     assert len(second.tried) == 1
 
 
+@pytest.mark.slow
 async def test_one_tracked_message_of_each_look_probes_a_full_queue(sqlite_site):  # noqa: F811
     login, tracked = Login(got := [], placed=full_queue), Tracked(names=["placed"], again=1)
     brokers = {"default": login, "db": sqlite_site.store()}
@@ -117,6 +118,7 @@ async def test_a_key_that_stays_refused_does_not_keep_the_others_of_its_name(sql
     ]
 
 
+@pytest.mark.rabbit
 async def test_the_healthy_group_beside_a_full_one_on_rabbit(sqlite_site, rabbit):  # noqa: F811
     name, got = f"orders-{secrets.token_hex(4)}", Counter()
 
@@ -188,7 +190,8 @@ def counted(store, request, migrated):
     return request.getfixturevalue(f"{store}_reads")
 
 
-@pytest.mark.soak_for(store=["mysql"], keys=[1])
+@pytest.mark.slow
+@pytest.mark.cases("repetition", store=["mysql"], keys=[1])
 @pytest.mark.parametrize("keys", [1, 10**6])
 @pytest.mark.parametrize("store", ["sqlite", "postgres", "mysql"])
 async def test_a_publish_and_a_retry_read_few_of_the_held_rows(store, counted, keys):
@@ -208,6 +211,7 @@ async def test_a_publish_and_a_retry_read_few_of_the_held_rows(store, counted, k
     assert await reads() - before < 10 * backlog  # the start counts the rows
 
 
+@pytest.mark.rabbit
 async def test_a_tracked_message_reaches_a_full_queue_although_another_group_has_acknowledged_it(rabbit):
     tracked, billed, shipped = Tracked("db", ["orders"], again=1, in_memory=True), [], []
     exchange = Exchange("orders", "fanout")

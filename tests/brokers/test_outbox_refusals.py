@@ -129,7 +129,7 @@ def problem(app):
     return app.health().components["relay_default"].detail
 
 
-@pytest.mark.soak_for(site=["postgres", "postgres-wal"])
+@pytest.mark.cases("repetition", site=["postgres", "postgres-wal"])
 @pytest.mark.parametrize("refusal", [lambda: Unroutable("nobody reads it"), no_right, full_queue])
 async def test_a_refused_message_holds_back_only_its_name_and_key(site, refusal, caplog):
     login = Login(got := [], placed=refusal, audited=refusal)
@@ -150,7 +150,7 @@ async def test_a_refused_message_holds_back_only_its_name_and_key(site, refusal,
         assert by_key(one for one in got if one[1] == name) == by_key(one for one in sent if one[1] == name)
 
 
-@pytest.mark.soak_for(site=["postgres", "postgres-wal"])
+@pytest.mark.cases("repetition", site=["postgres", "postgres-wal"])
 @pytest.mark.parametrize("named", [False, True])
 async def test_a_relay_without_a_right_leaves_the_row_to_another(site, named, monkeypatch):
     """Both may publish "log", which must not overtake what only the other relay can send."""
@@ -214,7 +214,7 @@ def handed_over(monkeypatch):
     return moved
 
 
-@pytest.mark.soak_for(site=["postgres", "postgres-wal"])
+@pytest.mark.cases("repetition", site=["postgres", "postgres-wal"])
 async def test_a_key_regains_its_order_while_an_accepted_name_still_has_held_rows(site, handed_over, monkeypatch):
     gate, accept = asyncio.Event(), LoginConnection.publish
 
@@ -303,7 +303,7 @@ async def test_held_names_share_a_call_once_each_is_accepted(sqlite_site, loses_
     assert calls[:3] == [1, 1, 18]
 
 
-@pytest.mark.soak_for(site=["postgres", "postgres-wal"])
+@pytest.mark.cases("repetition", site=["postgres", "postgres-wal"])
 async def test_an_outage_keeps_the_order_across_names(site):
     login = Login(got := [], placed=lambda: Unavailable("away"))
     async with site.app(login).running() as app:
@@ -315,7 +315,7 @@ async def test_an_outage_keeps_the_order_across_names(site):
     assert by_key(got) == by_key(sent)
 
 
-@pytest.mark.soak_for(site=["postgres", "postgres-wal"])
+@pytest.mark.cases("repetition", site=["postgres", "postgres-wal"])
 async def test_held_rows_are_reported_after_a_move_and_follow_an_alias(site):
     unread = {"placed": lambda: Unroutable("nobody reads it")}
     async with site.app(Login(got := [], "memory://old", **unread)).running() as app:
@@ -345,7 +345,7 @@ async def test_held_rows_fail_the_health_of_their_app_or_else_of_all(sqlite_site
         await eventually(lambda: "nobody reads it" in problem(renamed))
 
 
-@pytest.mark.soak_for(site=["postgres", "postgres-wal"])
+@pytest.mark.cases("repetition", site=["postgres", "postgres-wal"])
 async def test_a_held_row_that_can_never_be_sent_becomes_a_dead_letter(site):
     login = Login(got := [], placed=lambda: Unroutable("nobody reads it"))
     async with site.app(login).running() as app:
@@ -359,7 +359,7 @@ async def test_a_held_row_that_can_never_be_sent_becomes_a_dead_letter(site):
     assert not got
 
 
-@pytest.mark.soak_for(site=["mysql", "postgres", "postgres-wal"])
+@pytest.mark.cases("repetition", site=["mysql", "postgres", "postgres-wal"])
 async def test_no_row_is_lost_when_each_step_in_the_store_fails_once(site, monkeypatch):
     yet_to_fail = set()
 
@@ -538,7 +538,7 @@ def logins(server, request, migrated):
     return request.getfixturevalue(f"{server}_logins")
 
 
-@pytest.mark.soak_for(server=["rabbit", "redis", "nats", "postgres"])
+@pytest.mark.cases("repetition", server=["rabbit", "redis", "nats", "postgres"])
 @pytest.mark.parametrize("server", ["rabbit", "redis", "nats", "postgres", "mysql"])
 async def test_neighbours_with_their_own_logins(server, logins, sqlite_site):
     (*brokers, reading), got = logins, set()
@@ -562,7 +562,7 @@ async def test_neighbours_with_their_own_logins(server, logins, sqlite_site):
         assert lacks_right(refusal), refusal
 
 
-@pytest.mark.parametrize("server", ["rabbit", pytest.param("kafka", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("server", ["rabbit", pytest.param("kafka", marks=pytest.mark.repetition)])
 async def test_orders_ship_although_nobody_reads_their_event(server, sqlite_site, request):
     url, shipped, placed = request.getfixturevalue(server).url, [], []
     orders, event, step = (f"{name}-{secrets.token_hex(4)}" for name in ("orders", "placed", "ship"))
@@ -593,7 +593,7 @@ async def test_orders_ship_although_nobody_reads_their_event(server, sqlite_site
                 await eventually(lambda: len(placed) == 30 and app.health().ok, 60)
 
 
-@pytest.mark.soak
+@pytest.mark.kafka
 async def test_a_row_waits_for_a_right_on_kafka(services_directory, sqlite_site):
     settings = {"authorizer.class.name": AUTHORIZER, "allow.everyone.if.no.acl.found": "true"}
     with kafka_services.own(kafka_services.ONE, services_directory, settings=settings) as server:

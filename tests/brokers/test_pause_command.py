@@ -160,6 +160,7 @@ async def test_forgetting_spares_a_paused_group_or_ends_its_pause(shop, tmp_path
         assert not ship_of(app).paused
 
 
+@pytest.mark.postgres
 async def test_the_two_commands_agree_on_postgres(shop, database, migrated):
     async with shop.app(broker=database.dsn).running() as app:
         await shop.run("pause", "orders", *APP)
@@ -176,6 +177,7 @@ async def test_the_two_commands_agree_on_postgres(shop, database, migrated):
         await shop.until_handled(2)
 
 
+@pytest.mark.postgres
 async def test_one_group_of_a_log(shop, database, migrated):
     log, url = Shared(Log("orders", partitions=1)), ("--broker", database.dsn)
     async with (
@@ -197,6 +199,7 @@ async def test_one_group_of_a_log(shop, database, migrated):
         await shop.until_handled(2)
 
 
+@pytest.mark.postgres
 async def test_an_idle_app_on_postgres_reads_the_pauses_once(shop, database, migrated, monkeypatch):
     async with shop.app(broker=database.dsn).running() as app:
         watch, looks = app._current._pauses, []
@@ -207,6 +210,7 @@ async def test_an_idle_app_on_postgres_reads_the_pauses_once(shop, database, mig
         assert app.connection()._pauses._role.statements == 2  # the first one finds the table
 
 
+@pytest.mark.postgres
 async def test_before_the_migration(shop, database, migrated, caplog):
     sql = await database.connect()
     await sql.execute("drop table streamfw.pause, streamfw.pauses_migration")
@@ -228,6 +232,7 @@ async def test_before_the_migration(shop, database, migrated, caplog):
     assert "cannot be read" not in caplog.text
 
 
+@pytest.mark.postgres
 async def test_postgres_pause_follows_a_move(shop, database, migrated):
     await shop.app(broker=PostgresBroker(database.dsn)).create_groups()
     async with shop.app(brokers={"default": "memory://", "db": database.dsn}, store="db").running() as app:

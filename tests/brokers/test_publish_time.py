@@ -61,7 +61,7 @@ async def transaction(kind, server, statement="select count(*) from job"):
         connection.commit()
 
 
-@pytest.mark.soak_for(kind="postgres")
+@pytest.mark.cases("repetition", kind="postgres")
 @pytest.mark.parametrize("way", ["using", "handler"])
 async def test_the_age_counts_from_the_publish(kind, server, way):
     async with transaction(kind, server, f"create table job ({COLUMNS[kind]})"):
@@ -127,6 +127,7 @@ async def test_a_replacement_has_its_own_age(kind, server):
     assert message.timestamp >= before
 
 
+@pytest.mark.postgres
 async def test_age_and_delay_count_from_the_call_of_the_sql_function(database, migrated):
     sql = await database.connect()
     script = f"""do $$ begin
@@ -140,6 +141,7 @@ async def test_age_and_delay_count_from_the_call_of_the_sql_function(database, m
     await sql.close()
 
 
+@pytest.mark.postgres
 @pytest.mark.parametrize(
     "column",
     [

@@ -12,7 +12,7 @@ from streamfw_postgres.schema.queues import QUEUES
 from tests.helpers import eventually, pumps_of
 
 
-@pytest.fixture(params=["sqlite", "postgres", pytest.param("mysql", marks=pytest.mark.soak)])
+@pytest.fixture(params=["sqlite", "postgres", pytest.param("mysql", marks=pytest.mark.repetition)])
 def url(request, tmp_path, migrated):
     if request.param == "sqlite":
         return f"sqlite:///{tmp_path}/q.db?synchronous=normal&lease=6000"
@@ -51,7 +51,7 @@ async def test_a_message_costs_no_request_while_permits_are_left(url, claims, mo
         assert claims in ([True], [True, True]), "one for each process"
 
 
-@pytest.mark.soak_for(url="postgres")
+@pytest.mark.cases("repetition", url="postgres")
 @pytest.mark.parametrize("limit", [Limit(1), Limit(2, per=0.1)], ids=["running", "rate"])
 async def test_a_busy_process_lets_a_waiting_one_take_its_turn(url, limit, monkeypatch):
     monkeypatch.setattr(reservations, "_TURN", 0.2)
@@ -90,6 +90,7 @@ async def test_permits_are_renewed_while_a_handler_has_locked_the_file(tmp_path,
         await eventually(lambda: len(begun) == 2)
 
 
+@pytest.mark.postgres
 async def test_before_the_migration_postgres_warns_and_divides_the_limit(database, caplog):
     migrations._warn_once.cache_clear()
     sql = await database.connect()

@@ -22,7 +22,7 @@ def test_the_file_is_current(render, kind):
     assert (ROOT / f"docs/schema/{kind}.sql").read_text() == render[kind](), STALE
 
 
-@pytest.mark.parametrize("server", ["database", pytest.param("database15", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("server", ["database", pytest.param("database15", marks=pytest.mark.repetition)])
 async def test_the_file_of_postgres_is_current_on_each_version(render, server, migrated, request):
     dsn = request.getfixturevalue(server).dsn
     assert (ROOT / "docs/schema/postgres.sql").read_text() == await render["postgres"](dsn), STALE

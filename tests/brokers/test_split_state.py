@@ -33,6 +33,7 @@ def run(monkeypatch):
     return run
 
 
+@pytest.mark.redis
 async def test_peek_and_forget_reach_the_store(run, own_redis, tmp_path):
     def make():
         @subscriber("orders")
@@ -79,6 +80,7 @@ async def test_a_command_finds_the_broker_of_another_process_or_of_a_publisher(r
     assert "orders for shop on sqlite" in await run(make, "resume", "orders")
 
 
+@pytest.mark.redis
 async def test_a_requeue_lets_the_job_in_the_store_wait_again(run, own_redis, tmp_path):
     def make():
         @subscriber("orders", attempts=1)

@@ -201,9 +201,13 @@ async def test_a_test_sees_the_result_on_the_default_broker(store, options):
         await eventually(lambda: got == [7])
 
 
+@pytest.mark.postgres
 @pytest.mark.parametrize(
     "kind",
-    ["mysql", *(pytest.param(one, marks=pytest.mark.soak) for one in ("sqlite", "redis", "nats", "rabbit", "kafka"))],
+    [
+        "mysql",
+        *(pytest.param(one, marks=pytest.mark.repetition) for one in ("sqlite", "redis", "nats", "rabbit", "kafka")),
+    ],
 )
 async def test_a_table_in_postgres_beside_each_broker(kind, request, tmp_path, database, migrated):
     name, table = f"sent-{os.urandom(4).hex()}", QueueTable("mail", id="id")

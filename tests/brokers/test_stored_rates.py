@@ -73,6 +73,7 @@ async def test_unused_reservations_are_given_back(broker):
     assert len(seen) == 100
 
 
+@pytest.mark.postgres
 async def test_keys_take_their_rates_to_another_replica(on_postgres):
     seen, keys = [], [f"key-{n}" for n in range(20)]
     work = counting(seen, Limit(1, per=3600, by="key"), workers=4)
@@ -129,6 +130,7 @@ async def test_one_key_does_not_take_the_turns_of_others(broker):
             await eventually(lambda expected=expected: sorted(seen) == list(expected))
 
 
+@pytest.mark.postgres
 @pytest.mark.parametrize("by", [None, "key"])
 async def test_many_begins_share_a_round_trip(on_postgres, by, monkeypatch):
     seen, calls, reserve = [], [], PostgresRates.reserve
@@ -141,6 +143,7 @@ async def test_many_begins_share_a_round_trip(on_postgres, by, monkeypatch):
     assert len(calls) < 25
 
 
+@pytest.mark.postgres
 async def test_without_its_table(database, caplog):
     seen, broker, sql = [], PostgresBroker(database.dsn), await database.connect()
     await migrate(broker)

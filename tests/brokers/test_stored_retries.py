@@ -43,7 +43,7 @@ async def broker_of(request, kind, form):
     return broker
 
 
-@pytest.mark.soak_for(kind="postgres")
+@pytest.mark.cases("repetition", kind="postgres")
 @pytest.mark.parametrize(
     ("kind", "form", "order"),
     [

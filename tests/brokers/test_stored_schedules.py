@@ -50,6 +50,7 @@ def daily(seen, expression, **options):
     return report
 
 
+@pytest.mark.postgres
 async def test_a_schedule_that_another_replica_is_creating(database):
     sql = await database.connect()
     async with PostgresBroker(database.dsn, auto_migrate=True).connect() as connection:
@@ -65,6 +66,7 @@ async def test_a_schedule_that_another_replica_is_creating(database):
     await sql.close()
 
 
+@pytest.mark.postgres
 async def test_five_missed_days_in_local_time(broker, clock):
     seen = []
     report = daily(seen, "0 0 * * *", tz="Europe/Berlin", missed="all")
@@ -75,6 +77,7 @@ async def test_five_missed_days_in_local_time(broker, clock):
         await eventually(lambda: seen == [f"2026-06-0{day}T00:00:00+02:00" for day in range(2, 7)])
 
 
+@pytest.mark.postgres
 async def test_a_changed_expression_counts_from_now(broker, clock, caplog):
     seen = []
     async with App(daily(seen, "0 3 * * *"), broker=broker).running():
@@ -86,6 +89,7 @@ async def test_a_changed_expression_counts_from_now(broker, clock, caplog):
     assert "has changed from 'cron 0 3 * * * (UTC)'" in caplog.text
 
 
+@pytest.mark.postgres
 async def test_a_renamed_function_fires_once_and_another_app_by_itself(broker, clock):
     seen, others = [], []
 
@@ -105,6 +109,7 @@ async def test_a_renamed_function_fires_once_and_another_app_by_itself(broker, c
     assert (len(seen), len(others)) == (1, 1)
 
 
+@pytest.mark.postgres
 async def test_firings_are_skipped_while_one_runs(broker, clock):
     seen, go = [], asyncio.Event()
 

@@ -17,7 +17,7 @@ BROKERS = [
     "memory",
     "sqlite",
     "rabbit",
-    *(pytest.param(name, marks=pytest.mark.soak) for name in ("postgres", "mysql", "redis", "nats", "kafka")),
+    *(pytest.param(name, marks=pytest.mark.repetition) for name in ("postgres", "mysql", "redis", "nats", "kafka")),
 ]
 
 
@@ -66,6 +66,7 @@ async def test_every_way_to_publish(url, tmp_path):
         assert not counters.retried
 
 
+@pytest.mark.rabbit
 async def test_the_relay_discards_the_event_and_goes_on_with_its_key(rabbit, tmp_path):
     handled = []
     events = Publisher[int]("unheard", allow_unroutable=True)

@@ -93,6 +93,7 @@ async def test_an_unknown_error_is_permanent_before_anything_has_worked(monkeypa
     assert not error.value.transient
 
 
+@pytest.mark.postgres
 async def test_an_unknown_error_of_a_real_server_passes(database):
     seen, sql = [], await database.connect()
 

@@ -33,6 +33,7 @@ async def test_a_purge_is_refused_before_anything_is_sent(broker, subscription, 
         await discarding.purge(broker.new_connection(), subscription)
 
 
+@pytest.mark.rabbit
 async def test_rabbit_creates_only_queues_that_outlast_their_subscriber(rabbit):
     app = App(broker=RabbitBroker(rabbit.url))
     for source in RabbitQueue("screens", type="classic", exclusive=True), RabbitQueue("theirs", declare="off"):

@@ -48,12 +48,16 @@ ONCE_BROKEN = [  # these need more than two values
 ]
 
 
+on_all_servers = pytest.mark.cases("postgres", "pgbouncer", "mysql", "kafka", "rabbit", "redis", "nats")
+
+
 def assert_all_pass(cases, services_directory, directory, processes):
     with servers(services_directory, cases) as running:
         failures, _ = run(cases, running, directory, processes=processes)
     assert not failures, f"{len(failures)} cases failed:\n" + "\n".join(failures)
 
 
+@on_all_servers
 @pytest.mark.timeout(3600)  # each case has its own limit, and a busy machine admits fewer cases at once
 def test_every_value(services_directory, tmp_path):
     """A part of the next test's cases. It leaves out those that need a RabbitMQ node of their own."""
@@ -63,7 +67,8 @@ def test_every_value(services_directory, tmp_path):
     assert_all_pass(cases, services_directory, tmp_path, processes=1)
 
 
-@pytest.mark.soak
+@on_all_servers
+@pytest.mark.long
 @pytest.mark.timeout(7200)
 def test_every_pair_of_values(services_directory, tmp_path):
     cases = pairwise()

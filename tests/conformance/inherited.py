@@ -6,8 +6,8 @@ from types import FunctionType
 import pytest
 
 
-def soak_inherited(*tests):
-    """Return a class decorator that gives these tests the marker `soak`. Each is a name, or a class of the kit."""
+def repeats_inherited(*tests):
+    """Return a class decorator that marks these tests as repetitions. Each is a name, or a class of the kit."""
     names = []
     for test in tests:
         if isinstance(test, str):
@@ -18,7 +18,7 @@ def soak_inherited(*tests):
     def mark(suite):
         for name in names:
             if test := getattr(suite, name):  # a suite sets a test to None if it does not apply
-                setattr(suite, name, pytest.mark.soak(_copy(test)))
+                setattr(suite, name, pytest.mark.repetition(_copy(test)))
         return suite
 
     return mark

@@ -14,7 +14,7 @@ from streamfw_kafka import KafkaBroker
 from tests.kafka.kafka_cut import cut_everything
 from tests.services.kafka import Kafka
 
-from .inherited import GUARANTEES, soak_inherited
+from .inherited import GUARANTEES, repeats_inherited
 
 QUICK: dict[str, Any] = {
     "create_topics": True,
@@ -26,7 +26,8 @@ QUICK: dict[str, Any] = {
 }
 
 
-@soak_inherited(*GUARANTEES)
+@pytest.mark.kafka
+@repeats_inherited(*GUARANTEES)
 class TestKafka(BrokerConformance):
     grace = 15.0
     quiet = 0.5

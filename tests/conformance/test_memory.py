@@ -17,7 +17,7 @@ class TestMemoryBroker(BrokerConformance):
         return MemoryBroker(max_body=2 * 1024 * 1024)
 
 
-@pytest.mark.soak  # the same by another path
+@pytest.mark.repetition  # the same by another path
 class TestNamedMemoryBroker(BrokerConformance):
     """Two broker objects of one name share their messages, as two processes share a server."""
 

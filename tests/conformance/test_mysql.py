@@ -8,10 +8,12 @@ import pytest
 from streamfw.testing.conformance import BrokerConformance
 from streamfw_mysql import MySqlBroker
 
-from .inherited import GUARANTEES, soak_inherited
+from .inherited import GUARANTEES, repeats_inherited
+
+pytestmark = pytest.mark.mysql
 
 
-@soak_inherited(*GUARANTEES)
+@repeats_inherited(*GUARANTEES)
 class TestLeases(BrokerConformance):
     grace = 15.0
     patience = 25.0  # less than a lease
@@ -34,6 +36,6 @@ class TestLeases(BrokerConformance):
         return True
 
 
-@pytest.mark.soak
+@pytest.mark.repetition
 class TestRowLocks(TestLeases):
     form = "rowlock"

@@ -6,10 +6,11 @@ from streamfw.testing.conformance import BrokerConformance
 from streamfw_nats import NatsBroker
 from tests.services.proxy import Proxy
 
-from .inherited import GUARANTEES, soak_inherited
+from .inherited import GUARANTEES, repeats_inherited
 
 
-@soak_inherited(*GUARANTEES)
+@pytest.mark.nats
+@repeats_inherited(*GUARANTEES)
 class TestNats(BrokerConformance):
     grace = 15.0
     patience = 60.0

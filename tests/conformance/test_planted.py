@@ -18,7 +18,6 @@ from streamfw_redis import RedisBroker
 
 from .table_broker import BUGS, TableBroker, TableConnection
 
-pytestmark = pytest.mark.slow
 LANE = pytest.mark.xdist_group("planted")  # one worker, and so one fork server
 
 
@@ -33,7 +32,7 @@ class Suite(PromiseConformance):
             file.execute("drop trigger full")
 
 
-@pytest.mark.soak
+@pytest.mark.repetition
 @pytest.mark.timeout(900)
 class TestTheHealthyBroker(Suite):
     runs_promises = True
@@ -121,7 +120,7 @@ async def hurried(until, cell, hopeless, what, *arguments, **options):
 
 @pytest.mark.parametrize(
     ("bug", "ordered", "test", "arguments", "reason"),
-    [pytest.param(*case, id=case[0], marks=LANE if case[0] in QUICK else pytest.mark.soak) for case in FOUND_BY],
+    [pytest.param(*case, id=case[0], marks=LANE if case[0] in QUICK else pytest.mark.repetition) for case in FOUND_BY],
 )
 async def test_a_bug_is_found(bug, ordered, test, arguments, reason, launch, tmp_path):
     broker = TableBroker(f"table://{tmp_path}/queues.db", lease=0.2 if bug in QUICK else 1, bug=bug)
@@ -134,7 +133,7 @@ def test_each_bug_has_a_case():
 
 
 @LANE
-@pytest.mark.parametrize("forks", [True, pytest.param(False, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("forks", [True, pytest.param(False, marks=pytest.mark.repetition)])
 async def test_the_healthy_broker_survives_a_kill(forks, launch, tmp_path):
     broker = TableBroker(f"table://{tmp_path}/queues.db", lease=0.2)
     with launcher(forks=False) as spawn:
@@ -158,14 +157,13 @@ class Repeating(TableBroker):
         return [Exemption(("no repeats",), "it stores one position")]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_an_exception_to_repeats_leaves_the_heartbeat_tested(launch, tmp_path):
     broker = Repeating(f"table://{tmp_path}/queues.db", bug="no heartbeat")
     with pytest.raises((AssertionError, pytest.skip.Exception), match="Is there a heartbeat"):
         await run(Suite(), broker, LIVE, launch, tmp_path)
 
 
-@pytest.mark.soak
 async def test_an_exception_to_repeats_leaves_the_order_tested(launch, tmp_path):
     test = "test_order_holds_and_nothing_repeats_while_processes_come_and_go"
     try:
@@ -205,7 +203,6 @@ class Remote(TableBroker):
         return connection
 
 
-@pytest.mark.soak
 async def test_only_a_broker_with_a_server_needs_the_hook_for_refusals(launch, tmp_path):
     with pytest.raises(pytest.skip.Exception, match="connects to no server"):
         await run(PromiseConformance(), TableBroker(f"table://{tmp_path}/queues.db"), REFUSAL, launch, tmp_path)

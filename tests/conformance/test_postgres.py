@@ -13,7 +13,7 @@ from streamfw_postgres.queue import Form
 from tests.services.pgbouncer import pgbouncer
 from tests.services.postgres import Postgres
 
-from .inherited import GUARANTEES, soak_inherited
+from .inherited import GUARANTEES, repeats_inherited
 
 MAX_BODY = 2 * 1024 * 1024
 CUT = """select pg_terminate_backend(pid) from pg_stat_activity
@@ -48,14 +48,16 @@ class OnPostgres(BrokerConformance):
         return True
 
 
+@pytest.mark.postgres
 @pytest.mark.usefixtures("migrated")
-@soak_inherited(*GUARANTEES)
+@repeats_inherited(*GUARANTEES)
 class TestPostgres18(OnPostgres):
     """The wheel's server, over a Unix socket."""
 
 
+@pytest.mark.postgres15
 @pytest.mark.usefixtures("migrated")
-@pytest.mark.soak  # another version
+@pytest.mark.repetition  # another version
 class TestPostgres15(OnPostgres):
     """Debian's server, over TLS; it is there, and refuses the wrong password."""
 
@@ -67,7 +69,8 @@ class TestPostgres15(OnPostgres):
         return database15
 
 
-@pytest.mark.soak  # another form; tests/postgres/rowlock has its own tests
+@pytest.mark.postgres
+@pytest.mark.repetition  # another form; tests/postgres/rowlock has its own tests
 @pytest.mark.usefixtures("migrated")
 class TestRowLocks18(OnPostgres):
     """Every subscription by row locks."""
@@ -75,26 +78,31 @@ class TestRowLocks18(OnPostgres):
     form = "rowlock"
 
 
+@pytest.mark.postgres15
 class TestRowLocks15(TestPostgres15):
     """The same on the older server."""
 
     form = "rowlock"
 
 
-@pytest.mark.soak  # another form
+@pytest.mark.postgres
+@pytest.mark.repetition  # another form
 class TestAdvisoryLocks18(OnPostgres):
     """Every subscription by advisory locks."""
 
     form = "advisory"
 
 
+@pytest.mark.postgres15
 class TestAdvisoryLocks15(TestPostgres15):
     """The same on the older server."""
 
     form = "advisory"
 
 
-@pytest.mark.soak  # tests/combinations includes the pooler
+@pytest.mark.pgbouncer
+@pytest.mark.postgres
+@pytest.mark.repetition  # tests/combinations includes the pooler
 class TestBehindPgBouncer(OnPostgres):
     """Each transaction gets another server process, and there is no direct URL. The database is empty at first, so
     each feature also has to create its tables."""
@@ -111,6 +119,7 @@ class TestBehindPgBouncer(OnPostgres):
             )
 
 
+@pytest.mark.postgres
 class TestRowLocksBehindPgBouncer(TestBehindPgBouncer):
     """The same by row locks."""
 

@@ -9,6 +9,8 @@ from streamfw_postgres.connection import PostgresConnection
 
 from .test_postgres import MAX_BODY, OnPostgres
 
+pytestmark = pytest.mark.postgres
+
 TABLE = """
 create table job (
   id bigint generated always as identity primary key, name text not null, body bytea not null, headers bytea,
@@ -93,12 +95,12 @@ class OnOwnTable(OnPostgres):
     test_a_queue_with_a_row_in_work_is_not_moved = None
 
 
-@pytest.mark.soak  # another form; tests/own_tables has its own tests
+@pytest.mark.repetition  # another form; tests/own_tables has its own tests
 class TestLeases(OnOwnTable):
     form, leases = "lease", True
 
 
-@pytest.mark.soak
+@pytest.mark.repetition
 class TestRowLocks(OnOwnTable):
     form = "rowlock"
 
@@ -113,6 +115,6 @@ class TestRowLocks(OnOwnTable):
         await super().test_fetch_minds_the_bytes(self.another(broker), name)
 
 
-@pytest.mark.soak
+@pytest.mark.repetition
 class TestAdvisoryLocks(OnOwnTable):
     form = "advisory"

@@ -12,10 +12,12 @@ from streamfw.testing.conformance import BrokerConformance
 from streamfw_rabbit import RabbitBroker
 from tests.services.rabbit import Rabbit
 
-from .inherited import GUARANTEES, soak_inherited
+from .inherited import GUARANTEES, repeats_inherited
+
+pytestmark = pytest.mark.rabbit
 
 
-@soak_inherited(*GUARANTEES)
+@repeats_inherited(*GUARANTEES)
 class OnRabbit(BrokerConformance):
     grace = 15.0
     quiet = 0.5
@@ -36,7 +38,7 @@ class OnRabbit(BrokerConformance):
         return True
 
 
-@pytest.mark.soak  # the fallback transport
+@pytest.mark.repetition  # the fallback transport
 class TestOverAiormq(OnRabbit):
     """Deliveries, confirms and publishes through the client library."""
 

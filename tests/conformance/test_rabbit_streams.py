@@ -48,6 +48,7 @@ class StreamBroker(RabbitBroker):
         return connection
 
 
+@pytest.mark.rabbit
 class TestStreams(DeliveryConformance, SettlementConformance, OrderConformance, LifecycleConformance):
     grace = 15.0
     quiet = 0.15

@@ -5,10 +5,11 @@ import pytest
 from streamfw.testing.conformance import BrokerConformance
 from streamfw_redis import RedisBroker
 
-from .inherited import GUARANTEES, soak_inherited
+from .inherited import GUARANTEES, repeats_inherited
 
 
-@soak_inherited(*GUARANTEES)
+@pytest.mark.redis
+@repeats_inherited(*GUARANTEES)
 class TestRedis(BrokerConformance):
     grace = 15.0
     patience = 60.0

@@ -9,7 +9,7 @@ from streamfw.testing.conformance import BrokerConformance
 from streamfw_redis import RedisBroker
 from tests.services.redis_cluster import own_cluster
 
-pytestmark = pytest.mark.soak
+pytestmark = [pytest.mark.redis, pytest.mark.repetition, pytest.mark.timeout(1800)]  # one test waits for 70 leases
 
 
 @pytest.fixture(scope="module")

@@ -9,7 +9,9 @@ from streamfw_kafka import KafkaBroker, Topic
 from streamfw_postgres import Log, PostgresBroker
 from tests.conformance import test_kafka, test_postgres
 
-from .inherited import soak_inherited
+from .inherited import repeats_inherited
+
+pytestmark = pytest.mark.postgres
 
 
 def share(monkeypatch, broker_type, source_of):
@@ -38,7 +40,7 @@ def common(databases):
     databases.drop(database)
 
 
-@soak_inherited(AppConformance)  # tests/combinations runs apps on this form
+@repeats_inherited(AppConformance)  # tests/combinations runs apps on this form
 class TestLog(test_postgres.OnPostgres):
     quiet = 0.2
 
@@ -58,7 +60,8 @@ class TestLog(test_postgres.OnPostgres):
     test_a_replacement_cancels_the_jobs_that_it_removes = None
 
 
-@pytest.mark.soak
+@pytest.mark.kafka
+@pytest.mark.repetition
 class TestTopic(test_kafka.TestKafka):
     quiet = 0.2
 

@@ -358,8 +358,8 @@ class TestBroken(BrokerConformance):
 """
 
 
-@pytest.mark.soak  # tests/newcomer/test_writing_a_broker.py runs the kit as a stranger too
-@pytest.mark.soak_for(mode="auto")  # another driver or path
+@pytest.mark.slow
+@pytest.mark.cases("repetition", mode="auto")  # another driver or path
 @pytest.mark.parametrize("mode", ["strict", "auto"])
 def test_a_stranger_runs_it(tmp_path: Path, mode: str) -> None:
     """In a project of its own, whatever its mode of pytest-asyncio; and failures explain themselves."""

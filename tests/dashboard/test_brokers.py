@@ -27,7 +27,8 @@ def url(request, tmp_path):
     return server.url + {"kafka": KAFKA, "mysql": "?auto_migrate=true"}.get(request.param, "")
 
 
-@pytest.mark.soak_for(url="rabbit")
+@pytest.mark.slow
+@pytest.mark.cases("repetition", url="rabbit")
 async def test_an_operator_finds_requeues_purges_and_pauses(url):
     name = f"orders-{uuid4().hex[:8]}"
     app, dead = shop(url, name, group=name), f"{name}.dead"
@@ -60,6 +61,8 @@ async def test_an_operator_finds_requeues_purges_and_pauses(url):
             await eventually(lambda: "later" in app.handled)
 
 
+@pytest.mark.slow
+@pytest.mark.postgres
 async def test_what_postgres_adds(database, migrated):
     handled = []
 
@@ -87,6 +90,7 @@ async def test_what_postgres_adds(database, migrated):
         await eventually(lambda: handled == ["tea", "milk"])
 
 
+@pytest.mark.redis
 async def test_a_broker_goes_away_and_comes_back(own_redis):
     app = shop(own_redis.url)
     async with app.running():
@@ -100,6 +104,7 @@ async def test_a_broker_goes_away_and_comes_back(own_redis):
         await visitor.sees("/", "1 problem 1 queue")
 
 
+@pytest.mark.postgres
 async def test_no_page_has_the_password(database):
     app = shop(f"postgres://nobody:hunter2@127.0.0.1:{database.port}/none?password=hunter2")
     async with visiting(app) as visitor:

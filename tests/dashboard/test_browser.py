@@ -29,7 +29,7 @@ async def page():
         await browser.close()
 
 
-@pytest.mark.soak  # `make browser` runs it too
+@pytest.mark.browser
 @pytest.mark.timeout(600)
 async def test_an_operator_in_a_browser(page):
     name = f"orders/{HOSTILE}"

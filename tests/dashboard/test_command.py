@@ -15,6 +15,8 @@ from tests.helpers import eventually_blocking
 
 from .kit import text_of
 
+pytestmark = pytest.mark.slow
+
 
 @contextmanager
 def started(*arguments):

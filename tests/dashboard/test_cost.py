@@ -16,6 +16,8 @@ from tests.helpers import eventually
 
 from .kit import visiting
 
+pytestmark = pytest.mark.postgres
+
 LIVE = ("/", "/?all=1", "/dead", "/subscribers", "/service", "/brokers", "/queue?name=q1&group=shop")
 
 

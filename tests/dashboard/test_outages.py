@@ -5,6 +5,8 @@ import json
 import sys
 from types import SimpleNamespace
 
+import pytest
+
 from streamfw import App, DeadLetter, subscriber
 from streamfw.errors import BrokerUnavailable
 from streamfw.outbox.outbox import Outbox
@@ -25,6 +27,7 @@ def shop(url, directory):
     return App(ship, name="shop", brokers=brokers, store="db", outbox=Outbox(always=True), drain_timeout=0)
 
 
+@pytest.mark.redis
 async def test_the_outbox_counts_while_a_server_with_two_names_is_away(own_redis, tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "away_shop", SimpleNamespace(app=shop(own_redis.url, tmp_path)))
     async with shop(own_redis.url, tmp_path).running() as app, visiting(app) as visitor:
@@ -67,6 +70,7 @@ async def test_dead_letters_are_listed_beside_a_broker_that_cannot_be_read(tmp_p
     assert "orders.dead" in await listed()
 
 
+@pytest.mark.redis
 async def test_a_group_without_a_process_may_be_paused_while_the_store_is_away(own_redis, tmp_path, monkeypatch):
     async def away(connection):
         raise BrokerUnavailable("no answer")

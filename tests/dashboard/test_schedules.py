@@ -20,7 +20,7 @@ def next_run(page):
     return re.search(r"[\d-]+ [\d:]+(?= in )", text_of(page))[0]
 
 
-@pytest.mark.soak_for(kind=["mysql", "postgres"])
+@pytest.mark.cases("repetition", kind=["mysql", "postgres"])
 @pytest.mark.parametrize("kind", STORES)
 @pytest.mark.parametrize("with_jobs", [False, True])
 async def test_a_schedule_is_run_now(kind, with_jobs, request):

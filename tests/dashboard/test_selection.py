@@ -20,7 +20,7 @@ from tests.unit.jobs.kit import STORES, Detailed, for_ever, reaches, store_url
 from .kit import HOSTILE_TEXT, form_of, letters_of, links_of, text_of, visiting
 
 on_each_store = pytest.mark.parametrize("kind", STORES)
-pytestmark = pytest.mark.soak_for(kind=["mysql", "postgres"])
+pytestmark = pytest.mark.cases("repetition", kind=["mysql", "postgres"])
 
 
 @asynccontextmanager

@@ -59,6 +59,7 @@ async def test_running_messages_are_listed():
         await visitor.sees("/subscribers", "all workers busy")
 
 
+@pytest.mark.redis
 async def test_an_outage_is_one_problem(own_redis):
     async def ship(item: str) -> None: ...
 

@@ -22,13 +22,14 @@ from tests.debezium.writes import BEFORE, LARGE, TABLES, column
 from tests.helpers import eventually
 from tests.postgres.wal.kit import app_of
 
-pytestmark = pytest.mark.usefixtures("migrated")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("migrated")]
 
 
 class WithTombstones(MemoryBroker):
     capabilities = msgspec.structs.replace(MemoryBroker.capabilities, tombstones=True)
 
 
+@pytest.mark.postgres
 @pytest.mark.parametrize("form", FORMS)
 async def test_capture_writes_what_debezium_wrote(database, sql, monkeypatch, form):
     ours = defaultdict(list)
@@ -100,6 +101,7 @@ def _events(form, table):
     return [(one["value"].encode(), one["key"]) for one in recorded()[f"{form}.public.{table}"] if one["value"]]
 
 
+@pytest.mark.postgres
 async def test_a_handler_sees_equal_values_from_both_sources(database, sql):
     counts = {
         "scalars": 20,

@@ -7,6 +7,8 @@ import pytest
 
 from .projects import Project
 
+pytestmark = pytest.mark.slow
+
 HOSTILE = """<img src=x onerror="alert(1)"><script>alert(2)</script>"'&amp;{{7*7}}"""
 WITH_ADMIN = Path(__file__).with_name("with_admin")
 ADMIN = """
@@ -49,7 +51,7 @@ def with_admin(project: Project) -> Project:
     return project
 
 
-@pytest.mark.soak_for(kind=["postgres", "mysql"])  # another database
+@pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_the_admin_beside_a_worker(make_project, kind):
     project = with_admin(make_project(kind))

@@ -14,7 +14,7 @@ from .test_admin import FILL, HOSTILE, with_admin
 __all__ = ["page"]
 
 
-@pytest.mark.soak  # `make browser` runs it too
+@pytest.mark.browser
 @pytest.mark.timeout(600)
 async def test_an_operator_in_a_browser(project, page):
     await asyncio.to_thread(with_admin(project).manage, "migrate", "--run-syncdb")

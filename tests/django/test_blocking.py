@@ -9,6 +9,8 @@ import pytest
 
 from .projects import Project
 
+pytestmark = pytest.mark.slow
+
 CASES = Path(__file__).with_name("blocking_cases")
 
 
@@ -17,7 +19,7 @@ def with_cases(project: Project) -> Project:
     return project
 
 
-@pytest.mark.soak_for(kind=["postgres", "mysql"])
+@pytest.mark.cases("repetition", kind=["postgres", "mysql"])
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_under_djangos_runner(make_project: Callable[[str], Project], kind: str) -> None:
     live = ["--exclude-tag", "live"] if kind == "sqlite" else []  # SQLite's test database is in memory

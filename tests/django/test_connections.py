@@ -1,5 +1,7 @@
 """Django's connections in threads, children and async handlers."""
 
+import pytest
+
 PROGRAM = """
 import asyncio
 
@@ -62,6 +64,8 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
+@pytest.mark.postgres
 def test_handlers_get_a_new_connection_after_an_ended_session_or_an_open_transaction(make_project):
     project = make_project("postgres")
     project.settings("DEBUG = True\nDATABASES['default']['CONN_MAX_AGE'] = None")

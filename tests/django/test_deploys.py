@@ -8,6 +8,8 @@ import pytest
 
 from .projects import Project
 
+pytestmark = pytest.mark.slow
+
 TASKS = 'TASKS = {"default": {"BACKEND": "streamfw.integrations.django.tasks.Backend"}}'
 COMMANDS = """
 import io
@@ -91,7 +93,7 @@ app = App(ship, broker="django://")
 USES_TASKS = "import django_tasks\n"
 
 
-@pytest.mark.soak_for(kind=["postgres", "mysql"])  # another database
+@pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_the_commands_for_migrations(make_project: Callable[[str], Project], kind: str) -> None:
     project = make_project(kind)
@@ -167,6 +169,7 @@ def test_handlers_in_threads_count_for_the_pool(project: Project) -> None:
     assert "in threads" not in project.manage("streamfw", "check", "shop.handlers:app")
 
 
+@pytest.mark.postgres
 def test_a_service_names_the_database(make_project: Callable[[str], Project]) -> None:
     project = make_project("postgres")
     names = {"HOST": "host", "PORT": "port", "NAME": "dbname", "USER": "user", "PASSWORD": "password"}

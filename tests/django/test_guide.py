@@ -59,7 +59,8 @@ def work(project, arguments, env):
         assert worker.wait() == 0
 
 
-@pytest.mark.soak_for(kind=["postgres", "mysql"])  # another driver or path
+@pytest.mark.slow
+@pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # another driver or path
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_from_startproject_to_a_worker(make_project, kind):
     project, env, ran = make_project(kind), {"DJANGO_SETTINGS_MODULE": "shop.settings"}, []

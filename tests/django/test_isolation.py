@@ -5,6 +5,8 @@ from contextlib import closing
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 HANDLERS = """
 from shop.models import Order
 from streamfw import App, Publisher, subscriber
@@ -262,15 +264,15 @@ TESTING = {"TESTING": "1"}
 IN_A_FILE = 'DATABASES["default"]["TEST"] = {"NAME": "test.sqlite3"}'
 
 
-@pytest.mark.soak_for(runner="pytest-xdist")  # another runner
+@pytest.mark.cases("repetition", runner="pytest-xdist")  # another runner
 @pytest.mark.parametrize(
     "runner",
     [
         "django",
         "django-fork",
         "pytest-xdist",
-        pytest.param("django-spawn", marks=pytest.mark.soak),
-        pytest.param("pytest", marks=pytest.mark.soak),
+        pytest.param("django-spawn", marks=pytest.mark.repetition),
+        pytest.param("pytest", marks=pytest.mark.repetition),
     ],
 )
 def test_no_real_file_is_even_created(project, runner):
@@ -290,7 +292,7 @@ def test_no_real_file_is_even_created(project, runner):
     assert databases_in(project) == []
 
 
-@pytest.mark.parametrize("kind", ["postgres", pytest.param("mysql", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("kind", ["postgres", pytest.param("mysql", marks=pytest.mark.repetition)])
 def test_a_real_server_keeps_its_rows_and_its_queue(make_project, kind):
     project = make_project(kind)
     with_suite(project, project.url)
@@ -377,7 +379,6 @@ def test_without_our_application_and_with_other_servers(project):
     ]
 
 
-@pytest.mark.soak
 def test_live_needs_a_test_database_or_one_that_the_runner_has_chosen(project):
     tests = """
         import pytest

@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 PROGRAM = """
 import asyncio, dataclasses, warnings
 from typing import Annotated, Any
@@ -116,6 +118,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 def test_lazy_texts_are_sent_in_the_language_of_the_publisher(tmp_path):
     (tmp_path / "texts.py").write_text(PROGRAM)
     ran = subprocess.run([sys.executable, "texts.py"], cwd=tmp_path, capture_output=True, text=True, check=False)

@@ -13,6 +13,8 @@ from tests.helpers import eventually_blocking
 
 from .projects import Project
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = """
 from streamfw import Backoff
 
@@ -149,7 +151,7 @@ def wait_for(project: Project, text: str, count: int = 1) -> None:
 TIMED_OUT, DONE = ("FAILED", ["TimeoutError"]), ("SUCCESSFUL", [])
 
 
-@pytest.mark.soak_for(kind=["postgres", "mysql"])  # another database
+@pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_the_default_command_goes_on(make_project: Callable[[str], Project], kind: str) -> None:
     project = make_project(kind)
@@ -166,7 +168,7 @@ def test_the_default_command_goes_on(make_project: Callable[[str], Project], kin
     assert "cannot be ended" not in log(project)
 
 
-@pytest.mark.soak  # it waits for several timeouts
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_a_retry_never_runs_beside_its_earlier_attempt(make_project: Callable[[str], Project], kind: str) -> None:
     project = make_project(kind)
@@ -178,7 +180,7 @@ def test_a_retry_never_runs_beside_its_earlier_attempt(make_project: Callable[[s
     assert results(project, ids) == [("FAILED", ["TimeoutError"] * 2)], log(project)
 
 
-@pytest.mark.soak  # other ways to run
+@pytest.mark.repetition  # other ways to run
 @pytest.mark.parametrize("way", ["--supervise", "--reload", "app.run()"])
 def test_other_ways_to_run(project: Project, way: str) -> None:
     project.settings('STREAMFW = {"drain_timeout": 1}')
@@ -199,7 +201,6 @@ def test_other_ways_to_run(project: Project, way: str) -> None:
     assert not psutil.pid_exists(program) or psutil.Process(program).status() == psutil.STATUS_ZOMBIE
 
 
-@pytest.mark.soak  # it waits for a timeout
 def test_after_sigterm_the_timeout_is_stored_and_nothing_starts_again(project: Project) -> None:
     ids = prepared(project, "stuck", "until_the_drain")
     project.settings(TIME_TO_CLOSE)
@@ -210,7 +211,6 @@ def test_after_sigterm_the_timeout_is_stored_and_nothing_starts_again(project: P
     assert log(project).count(" runs with ") == 1
 
 
-@pytest.mark.soak  # it waits for a timeout
 def test_an_ordinary_handler_is_waited_for(project: Project) -> None:
     prepared(project, "pid")
     handlers = """
@@ -234,7 +234,7 @@ def test_an_ordinary_handler_is_waited_for(project: Project) -> None:
     assert "is stuck" not in log(project)
 
 
-@pytest.mark.soak  # it waits for a timeout, and for the end of a lock
+@pytest.mark.repetition  # it waits for a timeout, and for the end of a lock
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_a_lock_lasts_until_the_process_has_ended(make_project: Callable[[str], Project], kind: str) -> None:
     project = make_project(kind)

@@ -60,6 +60,7 @@ print("searches:", len(searches))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "statements"), [("sqlite", 6), ("mysql", 4), ("postgres", 1)])
 def test_enqueue_stores_the_message_and_its_record_together(
     kind: str, statements: int, make_project: Callable[[str], Project]

@@ -12,6 +12,8 @@ from tests.helpers import eventually_blocking
 
 from .projects import Project
 
+pytestmark = pytest.mark.slow
+
 PYTEST = ("-p", "no:django", "-p", "no:streamfw", "--tb=short")
 ALIASES = """
 from streamfw import Backoff
@@ -56,7 +58,7 @@ def with_options(project: Project) -> Project:
     return project
 
 
-@pytest.mark.soak_for(kind=["postgres", "mysql"])  # another database
+@pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_options_with_two_real_workers_and_no_default_database(
     make_project: Callable[[str], Project], kind: str
@@ -77,7 +79,7 @@ def test_options_with_two_real_workers_and_no_default_database(
     assert _log(project).count("path=shop.tasks.fail_thrice state=FAILED") == 1
 
 
-@pytest.mark.soak_for(kind=["postgres", "mysql"])  # another database
+@pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_a_busy_process_leaves_a_unique_task_waiting(make_project: Callable[[str], Project], kind: str) -> None:
     project = with_options(make_project(kind))
@@ -127,7 +129,7 @@ def test_mistakes(project: Project) -> None:
     project.pytest(*PYTEST, "settings_cases.py")
 
 
-@pytest.mark.soak_for(kind=["postgres", "mysql"])  # another database
+@pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_tasks_that_are_left_in_the_default_database_are_told(
     make_project: Callable[[str], Project], kind: str

@@ -12,6 +12,8 @@ from tests.helpers import eventually_blocking
 
 from .projects import Project
 
+pytestmark = pytest.mark.slow
+
 TASKS = """
 from streamfw import Backoff
 
@@ -42,7 +44,7 @@ def with_tasks(project: Project) -> Project:
     return project
 
 
-@pytest.mark.soak_for(kind=["sqlite", "mysql"])  # another database
+@pytest.mark.cases("repetition", kind=["sqlite", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_tasks_with_a_real_worker(make_project: Callable[[str], Project], kind: str) -> None:
     project = with_tasks(make_project(kind))
@@ -74,7 +76,6 @@ def test_settings_and_their_mistakes(project: Project) -> None:
     with_tasks(project).pytest("-p", "no:django", "-p", "no:streamfw", "--tb=short", "settings_cases.py")
 
 
-@pytest.mark.soak  # `make newest` runs it too
 def test_commands_find_the_tasks_beside_another_default_broker(project: Project) -> None:
     with_tasks(project).settings('STREAMFW = {"brokers": {"default": {"url": "sqlite:///other.db"}}}')
     project.manage("migrate")

@@ -15,6 +15,8 @@ from tests.helpers import eventually
 
 from .projects import Project
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = """
 from streamfw import Backoff
 
@@ -92,7 +94,7 @@ note.using(queue_name="held").enqueue("paused")
 """
 
 
-@pytest.mark.soak_for(kind=["postgres", "mysql"])  # another database
+@pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("workers", ["1", "2"])
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_it_does_what_is_due_and_exits(make_project: Callable[[str], Project], kind: str, workers: str) -> None:
@@ -134,7 +136,7 @@ async def test_an_outage_is_not_empty(monkeypatch: pytest.MonkeyPatch) -> None:
         await waiting
 
 
-@pytest.mark.soak_for(kind=["postgres", "mysql"])  # another database
+@pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_it_waits_for_unique_tasks_behind_a_lock(make_project: Callable[[str], Project], kind: str) -> None:
     project = make_project(kind)

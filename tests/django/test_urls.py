@@ -7,6 +7,8 @@ import pytest
 from tests.django.projects import Project
 from tests.helpers import eventually
 
+pytestmark = pytest.mark.slow
+
 POSTGRES = {"ENGINE": "django.db.backends.postgresql", "NAME": "shop", "USER": "ann", "PASSWORD": "p@ss/w#rd"}
 MYSQL = {**POSTGRES, "ENGINE": "django.db.backends.mysql"}
 LOGIN = "ann:p%40ss%2Fw%23rd@"
@@ -150,7 +152,7 @@ assert app.build().subscribers
 """
 
 
-@pytest.mark.soak_for(kind=["postgres", "mysql"])  # another database
+@pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 async def test_one_app_serves_migrations_views_and_the_worker(make_project, kind):
     project = make_project(kind)
@@ -166,7 +168,6 @@ async def test_one_app_serves_migrations_views_and_the_worker(make_project, kind
     assert items == {f"{item} IMMEDIATE" for item in ("seed", "outside", "inside")}
 
 
-@pytest.mark.soak
 def test_only_a_database_with_a_broker_gets_tables(project):
     project.settings("""
         DATABASES["reports"] = {"ENGINE": "django.db.backends.sqlite3", "NAME": "reports.sqlite3"}
@@ -190,7 +191,7 @@ def test_only_a_database_with_a_broker_gets_tables(project):
     assert "orders" in output
 
 
-@pytest.mark.soak
+@pytest.mark.postgres15
 def test_tls_and_an_assumed_role_on_a_real_server(tmp_path, database15):
     project = Project(tmp_path, database15.as_superuser())
     tls = {"sslmode": "verify-full", "sslrootcert": str(database15.ca)}

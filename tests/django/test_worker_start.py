@@ -11,6 +11,8 @@ from tests.helpers import eventually_blocking
 from .projects import Project
 from .test_deploys import TASKS, USES_TASKS
 
+pytestmark = pytest.mark.slow
+
 TOUCH = "from django_tasks import task\n@task\ndef touch(): open('ran', 'w').close()"
 SKIPPED = "vendor.tasks cannot be imported, so workers run without it: ModuleNotFoundError: No module named 'absent'"
 
@@ -27,7 +29,7 @@ def test_a_worker_runs_without_a_foreign_module(project: Project) -> None:
     assert "INFO streamfw" not in log
 
 
-@pytest.mark.soak_for(module=["urls"])  # the same path
+@pytest.mark.cases("repetition", module=["urls"])  # the same path
 @pytest.mark.parametrize("module", ["tasks", "urls"])
 def test_a_worker_refuses_a_broken_project(project: Project, module: str) -> None:
     project.settings(TASKS)
@@ -37,7 +39,7 @@ def test_a_worker_refuses_a_broken_project(project: Project, module: str) -> Non
         assert f"shop.{module} cannot be imported, so no worker can start" in output
 
 
-@pytest.mark.soak_for(kind=["postgres", "mysql"])  # another database
+@pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_a_periodic_task_runs_without_autocommit(make_project: Callable[[str], Project], kind: str) -> None:
     project = make_project(kind)

@@ -50,8 +50,8 @@ process which handled the message was killed, was suspended or lost a lease at a
   count lost messages.
 - **Recovery on RabbitMQ can be slow on a busy machine.** It has taken 18 s there, where `rabbit-cuts` allows 5 s.
   That suite therefore runs alone.
-- **A restart of NATS before 2.9.16 can [lose the messages of a new group](../nats.md#servers-before-2916).** So the suite
-  `nats` lets each group finish its first messages before the first fault.
+- **A restart of NATS before 2.9.16 can [lose the messages of a new group](../nats.md#servers-before-2916).** So the
+  suite `nats` lets each group finish its first messages before the first fault.
 - **A cluster of NATS 2.9.10 can stall after a node is killed.** An ordered group gets no answers to its pull requests,
   or a failing message stays at attempt 1. The cause is unknown. [Use NATS 2.15](../nats.md#clusters).
 

@@ -12,7 +12,9 @@ from tests.services.postgres import OwnPostgres
 pytestmark = pytest.mark.xdist_group("more-faults")
 
 
-@pytest.mark.soak_for(form=["rowlock", "journal"])  # another form of the same
+@pytest.mark.slow
+@pytest.mark.postgres
+@pytest.mark.cases("repetition", form=["rowlock", "journal"])  # another form of the same
 @pytest.mark.parametrize("form", ["lease", "rowlock", "journal"])
 async def test_twenty_cuts_under_a_running_app_lose_nothing(
     own_durable_postgres: OwnPostgres, tmp_path: Path, form: str

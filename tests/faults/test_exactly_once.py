@@ -15,7 +15,9 @@ from tests.services.postgres import Postgres
 pytestmark = pytest.mark.xdist_group("faults")
 
 
-@pytest.mark.soak_for(kind="rabbit")  # another form of the same
+@pytest.mark.postgres
+@pytest.mark.postgres15
+@pytest.mark.cases("repetition", kind="rabbit")  # another form of the same
 @pytest.mark.parametrize("kind", ["kafka", "rabbit"])
 async def test_every_effect_happens_once(
     kind: str, database: Postgres, database15: Postgres, request: pytest.FixtureRequest, tmp_path: Path

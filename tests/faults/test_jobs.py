@@ -13,6 +13,7 @@ from .jobs import jobs_run
 from .jobs_repeats import KILLED, LEASE_ENDED, SENT_TWICE, repeats
 
 
+@pytest.mark.slow
 def test_sets_end_once(tmp_path):
     facts, counts = jobs_run("sqlite", tmp_path, 1, sets=12, kills=3, killers=0, lease=1.0)
     facts.repeats.clear()  # beside other tests, such a short lease can end without a fault

@@ -9,7 +9,7 @@ import pytest
 from tests.faults.kafka_cuts import kafka_cut_run
 from tests.services.kafka import OwnKafka
 
-pytestmark = pytest.mark.xdist_group("faults")
+pytestmark = [pytest.mark.kafka, pytest.mark.xdist_group("faults")]
 
 
 async def test_a_server_that_goes_away_under_a_running_app_loses_nothing(own_kafka: OwnKafka, tmp_path: Path) -> None:
@@ -22,7 +22,7 @@ async def test_a_server_that_goes_away_under_a_running_app_loses_nothing(own_kaf
     assert run.unhealthy_seen >= 1, "health told of a server that was away"
 
 
-@pytest.mark.soak  # three nodes overload two cores
+@pytest.mark.long
 async def test_the_loss_of_one_node_of_three_under_a_running_app_loses_nothing(
     own_kafka_cluster: OwnKafka, tmp_path: Path
 ) -> None:

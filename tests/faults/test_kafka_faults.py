@@ -27,6 +27,8 @@ from tests.helpers import eventually, pumps_of
 from tests.kafka.kafka_kit import new_name
 from tests.services.kafka import Kafka
 
+pytestmark = pytest.mark.kafka
+
 
 def numbered(first: int, last: int) -> list[bytes]:
     return [b"%d" % number for number in range(first, last)]

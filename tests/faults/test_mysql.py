@@ -8,6 +8,7 @@ from tests.services import mysql
 pytestmark = pytest.mark.xdist_group("more-faults")
 
 
+@pytest.mark.mysql
 async def test_kills_and_cuts_lose_nothing(services_directory, tmp_path):
     with mysql.own(services_directory) as server:
         # Beside other tests, a short lease can end without a fault.

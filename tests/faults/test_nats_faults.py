@@ -6,7 +6,7 @@ from .nats_faults import WEIGHTS, judged_with_outages, nats_run
 from .redis_member import GROUPS, KEYS
 
 
-@pytest.mark.parametrize("fixture", ["own_nats", pytest.param("own_nats_cluster", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("fixture", ["own_nats", pytest.param("own_nats_cluster", marks=pytest.mark.repetition)])
 async def test_nothing_is_lost_or_out_of_order(fixture, request, tmp_path):
     counts = await nats_run(request.getfixturevalue(fixture), tmp_path, seed=1, faults=len(WEIGHTS), waves=60)
     assert counts["handled"] == 60 * KEYS

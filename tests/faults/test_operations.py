@@ -10,9 +10,10 @@ from tests.faults.operations import reload_run, service_run
 from tests.services.postgres import Postgres
 
 # A rare fault, or a repetition with more processes.
-pytestmark = [pytest.mark.xdist_group("more-faults"), pytest.mark.soak]
+pytestmark = [pytest.mark.postgres, pytest.mark.xdist_group("more-faults"), pytest.mark.repetition]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("form", "seed"), [("lease", 1), ("rowlock", 2)])
 async def test_signals_and_kills_under_load_lose_nothing(
     database: Postgres, tmp_path: Path, form: str, seed: int

@@ -12,7 +12,9 @@ from tests.services.postgres import OwnPostgres
 pytestmark = pytest.mark.xdist_group("more-faults")
 
 
-@pytest.mark.soak_for(form="rowlock")  # another form of the same
+@pytest.mark.slow
+@pytest.mark.postgres
+@pytest.mark.cases("repetition", form="rowlock")  # another form of the same
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
 async def test_transactional_handlers_take_effect_once_through_outages(
     own_durable_postgres: OwnPostgres, form: Literal["lease", "rowlock"]

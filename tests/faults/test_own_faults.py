@@ -8,7 +8,9 @@ from tests.faults.own_member import SUBSCRIBERS
 pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("more-faults")]
 
 
-@pytest.mark.soak_for(form=["token", "advisory", "standard"])  # another form of the same
+@pytest.mark.slow
+@pytest.mark.postgres
+@pytest.mark.cases("repetition", form=["token", "advisory", "standard"])  # another form of the same
 @pytest.mark.parametrize("form", SUBSCRIBERS)
 async def test_faults_lose_nothing(database, tmp_path, form):
     run = OwnRun(database, tmp_path, 1, form)

@@ -22,8 +22,9 @@ ROOT = Path(__file__).parents[2]
 PORTION, KILLS = 200, 4
 
 
-@pytest.mark.soak  # test_chores.py moves messages under kills too
-@pytest.mark.soak_for(form="rowlock")  # another form of the same
+@pytest.mark.postgres
+@pytest.mark.repetition  # test_chores.py moves messages under kills too
+@pytest.mark.cases("repetition", form="rowlock")  # another form of the same
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
 async def test_a_message_moves_exactly_once(database: Postgres, form: str) -> None:
     sql = await database.connect()

@@ -16,7 +16,7 @@ from tests.services.kafka import Kafka, OwnKafka
 pytestmark = pytest.mark.xdist_group("faults")
 
 
-@pytest.mark.soak  # a rare fault, or a repetition with more processes
+@pytest.mark.kafka
 async def test_ten_rebalances_lose_nothing_and_moves_repeat_nothing(kafka: Kafka, tmp_path: Path) -> None:
     run = await rebalance_run(kafka, tmp_path, seed=1, messages=12_000, events=10)
     print(run)
@@ -32,7 +32,8 @@ async def test_ten_rebalances_lose_nothing_and_moves_repeat_nothing(kafka: Kafka
     assert found.cadence < 2 * COMMIT_EVERY
 
 
-@pytest.mark.soak_for(mode="batch")  # another form of the same
+@pytest.mark.kafka
+@pytest.mark.cases("repetition", mode="batch")  # another form of the same
 @pytest.mark.parametrize("mode", ["key", "batch"])
 async def test_order_and_batches_hold_across_rebalances(kafka: Kafka, tmp_path: Path, mode: Mode) -> None:
     run = await rebalance_run(kafka, tmp_path, seed=2, messages=2_000, events=4, mode=mode)
@@ -44,7 +45,8 @@ async def test_order_and_batches_hold_across_rebalances(kafka: Kafka, tmp_path: 
     assert (found.batches > 0) == (mode == "batch")
 
 
-@pytest.mark.soak  # a rare fault, or a repetition with more processes
+@pytest.mark.long
+@pytest.mark.kafka
 async def test_members_move_while_their_server_is_away(own_kafka: OwnKafka, tmp_path: Path) -> None:
     run = await rebalance_run(own_kafka.facts, tmp_path, seed=6, messages=3_000, events=3, server=own_kafka)
     print(run)

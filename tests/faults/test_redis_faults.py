@@ -6,6 +6,7 @@ from .redis_faults import WEIGHTS, judged, redis_run
 from .redis_member import GROUPS, KEYS
 
 
+@pytest.mark.redis
 async def test_nothing_is_lost_or_out_of_order(own_redis, tmp_path):
     counts = await redis_run(own_redis, tmp_path, seed=1, faults=8, waves=100)
     assert counts["handled"] == 100 * KEYS

@@ -9,12 +9,18 @@ from streamfw.errors import BrokerRefused
 from .shared import KILLED, SUSPENDED, judge, shared_run
 from .shared_operators import Account, KafkaOperator, operated_group
 
+pytestmark = pytest.mark.cases("kafka", log="topic")
 
+
+@pytest.mark.slow
+@pytest.mark.postgres
 async def test_each_fault_once(own_durable_postgres, tmp_path):
     counts = await shared_run(own_durable_postgres, tmp_path, seed=1, messages=6000, faults=6, members=2)
     assert (counts["handled"], len(counts["faults"])) == (6000, 5)
 
 
+@pytest.mark.slow
+@pytest.mark.postgres
 @pytest.mark.parametrize("log", ["table", "topic"])
 async def test_each_operator_step_once(database, log, request):
     url = request.getfixturevalue("kafka").url if log == "topic" else None
@@ -40,6 +46,8 @@ def test_the_oracle_objects():
     assert judge([(2.5, 0, 0, 1, "a"), (3, 0, 0, 2, "b")], 1, suspended, set()).faults
 
 
+@pytest.mark.kafka
+@pytest.mark.postgres
 async def test_a_running_group_cannot_be_forgotten_after_its_topic_was_recreated(database, kafka):
     run = KafkaOperator(database.dsn, kafka.url, random.Random(0))
     async with run.brokers()["default"].connect() as admin:

@@ -65,6 +65,7 @@ def fake(tmp_path, monkeypatch):
     return Soak(tmp_path, monkeypatch)
 
 
+@pytest.mark.redis
 def test_a_run_records_its_commit_machine_seconds_and_servers(fake, monkeypatch):
     def on_redis(server, directory, seed):
         with server.client() as client:

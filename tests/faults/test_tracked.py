@@ -21,7 +21,8 @@ from tests.services.rabbit import Rabbit
 pytestmark = pytest.mark.xdist_group("more-faults")
 
 
-@pytest.mark.soak  # tests/combinations kills publishers of tracked messages too
+@pytest.mark.postgres
+@pytest.mark.rabbit
 async def test_everything_that_was_published_is_handled(database: Postgres, rabbit: Rabbit, tmp_path: Path) -> None:
     """Publishers are killed at any moment: before a message is sent, or afterwards."""
     await migrate(PostgresBroker(database.dsn))

@@ -13,7 +13,9 @@ from tests.services.postgres import OwnPostgres
 pytestmark = pytest.mark.xdist_group("faults")
 
 
-@pytest.mark.soak_for(mode=["shards", "fanout"])  # another form of the same
+@pytest.mark.slow
+@pytest.mark.postgres
+@pytest.mark.cases("repetition", mode=["shards", "fanout"])  # another form of the same
 @pytest.mark.parametrize("mode", ["leader", "shards", "fanout"])
 async def test_changes_have_their_effect_once_and_in_order(
     own_durable_postgres: OwnPostgres, tmp_path: Path, mode: Mode

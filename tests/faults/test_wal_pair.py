@@ -9,7 +9,7 @@ from tests.faults.wal_pair import History, Operator, hurried, pair_run
 from tests.services.postgres import NEWEST
 from tests.services.postgres_pair import pair
 
-pytestmark = pytest.mark.xdist_group("faults")
+pytestmark = [pytest.mark.slow, pytest.mark.postgres, pytest.mark.xdist_group("faults")]
 
 SHARDS_PER_PROCESS = f"select count(*) from pg_locks where classid = {_SPACE + 1} group by pid order by 1"
 ACCEPT = ("accept", "", "running")
@@ -48,21 +48,23 @@ LONG_HISTORIES = {
 
 
 # another form of the same
-@pytest.mark.soak_for(
+@pytest.mark.cases(
+    "repetition",
     name=[
         "an upgrade while log_host names the promoted standby",
         "a crash of the standby copies nothing again",
         "shards through an upgrade",
-    ]
+    ],
 )
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("name", [*HISTORIES, *(pytest.param(one, marks=pytest.mark.soak) for one in LONG_HISTORIES)])
+@pytest.mark.parametrize(
+    "name", [*HISTORIES, *(pytest.param(one, marks=pytest.mark.repetition) for one in LONG_HISTORIES)]
+)
 async def test_each_change_arrives_or_a_gap_is_reported(name):
     with hurried():
         await pair_run((HISTORIES | LONG_HISTORIES)[name])
 
 
-@pytest.mark.soak  # it starts a pair of servers for a rare moment
 @pytest.mark.timeout(300)
 async def test_a_crash_of_the_standby_before_shards_are_handed_over_is_no_gap(monkeypatch):
     """Only the last reader of a slot knows that nothing is missed, and that reader has more than its share."""

@@ -57,11 +57,15 @@ def cells(named, among=CELLS):
     return parametrize
 
 
-def cases_of(test_name, named, among):
+def cases_of(test_name, named, among, marks=()):
+    """Return the cases of a test. The named cells get the `marks`."""
     assert set(named) <= set(among), named
     NAMED.update(named)
-    repetitions = [name for name in rotated(test_name, named, among) if name not in named]
-    return [*named, *(pytest.param(name, marks=pytest.mark.soak) for name in repetitions)]
+    cases = [pytest.param(name, marks=marks) for name in named]
+    for name in rotated(test_name, named, among):
+        if name not in named:
+            cases.append(pytest.param(name, marks=pytest.mark.repetition))
+    return cases
 
 
 def rotated(test_name, named, among):

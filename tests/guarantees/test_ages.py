@@ -19,6 +19,7 @@ _LEASES = ["sqlite_lease", "postgres_lease", "mysql_lease", "redis", "nats", "sh
 _STORES = ["sqlite_lease-none", "postgres_lease-none", "postgres_rowlock-none", "mysql_lease-none"]
 
 
+@pytest.mark.slow
 @cells("sqlite_lease-none", [f"{form}-{order}" for form in _LEASES for order in ("none", "key")])
 async def test_a_killer_is_named_and_waits_from_the_end_of_its_lease(cell):
     await cell.register()
@@ -42,7 +43,7 @@ async def test_a_killer_is_named_and_waits_from_the_end_of_its_lease(cell):
 
 @cells("sqlite_lease-none postgres_lease-none", _STORES)
 @pytest.mark.parametrize("refusal", [Unavailable, Unroutable])
-@pytest.mark.parametrize("delay", [pytest.param(0, marks=pytest.mark.soak), 0.2])
+@pytest.mark.parametrize("delay", [pytest.param(0, marks=pytest.mark.repetition), 0.2])
 async def test_a_message_in_the_outbox_stays_due(cell_name, site, monkeypatch, refusal, delay):
     """While the relay tries it again, and after it was moved to the queue of held rows."""
     tries = []

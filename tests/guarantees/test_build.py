@@ -7,7 +7,7 @@ from streamfw.observe.promises import PROMISES, exceptions_of
 from streamfw.testing.conformance._cell import subscription_of
 
 from . import test_crashes, test_order, test_outcomes, test_promises, test_sharing, test_waiting  # noqa: F401, they fill NAMED
-from .cell import ALL, PROMISING, NAMED, assert_refused, plan_of, refusal
+from .cell import ALL, NAMED, PROMISING, assert_refused, plan_of, refusal
 from .forms import FORMS, ONLY_PROMISES
 from .service import Service
 

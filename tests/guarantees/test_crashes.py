@@ -9,12 +9,14 @@ from streamfw.testing.conformance._promises_crashes import DEATHS, harmless_lett
 from .cell import MORTAL, cells
 from .forms import SHORT
 
+pytestmark = pytest.mark.slow
+
 APART = "handled apart from all others"  # in the log
 UNRECORDED = re.compile(r"(.*advisory|mysql.*rowlock|postgres_own_rowlock|postgres_wal)-.*")
 
 
 @cells("postgres_lease-none", MORTAL)
-@pytest.mark.parametrize("killer_is", ["beside", pytest.param("here", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("killer_is", ["beside", pytest.param("here", marks=pytest.mark.repetition)])
 async def test_a_killer_spares_the_other_broker(cell, killer_is):
     options = {"attempts": 2, "beside": "sqlite"}
     await cell.register(static=True, **options)
@@ -44,7 +46,7 @@ async def until_all_run(cell, member, jobs):
 
 
 @cells("rabbit_quorum-none sqlite_lease-key", MORTAL)
-@pytest.mark.parametrize("attempts", [2, pytest.param(1, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("attempts", [2, pytest.param(1, marks=pytest.mark.repetition)])
 async def test_a_deploy_and_one_kill_isolate_nothing(cell, attempts):
     options = {"attempts": attempts, "workers": 4, "static": True, "beside": "sqlite", "drain": 0.1}
     old = await cell.start(**options)
@@ -79,6 +81,7 @@ async def test_a_long_job_is_isolated_after_repeated_kills_and_the_state_says_so
     assert cell.ledger.by_item("end")[job][0].place < cell.begins(unrelated)[0].place
 
 
+@pytest.mark.long
 @cells("", ["rabbit_quorum-key"])
 async def test_fourteen_killers_take_no_other_with_them(cell):
     """The exception to "many killers" names this number."""

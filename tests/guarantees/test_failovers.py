@@ -24,6 +24,8 @@ from tests.services.proxy import Proxy
 from .cell import CELLS, cells
 from .forms import FORMS, LONG, TABLES, Site
 
+pytestmark = pytest.mark.slow
+
 # The write-ahead log has its own tests of failovers.
 REPLICATED = [name for name in CELLS if re.match(r"postgres_(?!wal)|shared_log|mysql|redis", name)]
 WITH_GROUPS = [name for name in REPLICATED if not re.search("_own_|shared", name)]  # a lost log ends the app
@@ -186,15 +188,17 @@ async def test_new_messages_keep_their_order(shop):
     await assert_new_messages_keep_their_order(shop)
 
 
+@pytest.mark.pgbouncer
 @cells("", [name for name in REPLICATED if re.match(r"(postgres_(lease|fair)|shared_log)-key", name)])
 @pytest.mark.parametrize("pooled", [True])
 async def test_new_messages_keep_their_order_behind_a_pooler_that_keeps_its_clients(shop):
     await assert_new_messages_keep_their_order(shop)
 
 
+@pytest.mark.pgbouncer
 @cells("postgres_lease-none", ["postgres_lease-none"])
 @pytest.mark.parametrize("pooled", [True])
-@pytest.mark.parametrize("method", ["execute", pytest.param("fetch", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("method", ["execute", pytest.param("fetch", marks=pytest.mark.repetition)])
 async def test_a_session_that_a_pooler_keeps_reports_the_new_server_before_its_statement(shop, method):
     servers, moves = shop.servers, []
     database = Database(servers.url, 60, pool_mode="transaction")

@@ -63,6 +63,7 @@ async def test_a_limit_by_key_holds_when_a_partition_moves(cell):
     assert_one_at_a_time(cell)
 
 
+@pytest.mark.slow
 @cells("sqlite_lease-key postgres_lease-key", CUT_OFF)
 async def test_a_process_that_is_cut_off_ends_its_handlers(cell):
     async with link_of(cell) as (link, start_behind_link):

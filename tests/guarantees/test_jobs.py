@@ -55,6 +55,7 @@ async def test_a_cancellation_reaches_a_running_handler(cell, client):
     assert not await client.jobs.cancel(third)
 
 
+@pytest.mark.slow
 @cells("postgres_lease-none rabbit_classic-none", WITH_IDS)
 async def test_a_record_ends_right(cell, client):
     await cell.start(jobs=True, attempts=2, workers=4)

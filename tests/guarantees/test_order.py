@@ -2,6 +2,8 @@
 
 from itertools import accumulate
 
+import pytest
+
 from streamfw import Limit
 
 from .cell import cells
@@ -18,6 +20,7 @@ async def test_later_messages_pass_a_retry_if_it_need_not_hold_its_key(cell):
     cell.assert_order(later)
 
 
+@pytest.mark.slow
 @cells("postgres_rowlock-none")
 async def test_a_limit_holds_over_all_processes(cell):
     options = {"limit": Limit(2), "workers": 4}

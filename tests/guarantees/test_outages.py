@@ -17,6 +17,8 @@ from .cell import CELLS, cells
 from .forms import FORMS, SHORT
 from .links import link_of, way_to
 
+pytestmark = pytest.mark.slow
+
 LEASED = [name for name in CELLS if re.match(r"sqlite|(stored_)?(redis|nats)|shared|\w+_(lease|fair)", name)]
 # Without an order, and on a server whose outage shows as an error. A shared reader's journal ends leases by itself.
 SPARED = [name for name in LEASED if name.endswith("-none") and not name.startswith(("sqlite", "shared"))]
@@ -97,11 +99,13 @@ async def test_a_process_that_is_back_first_waits_for_the_owner(cell):
     await assert_owner_is_awaited(cell, silent=False, grace=15)
 
 
+@pytest.mark.long
 @cells("", SPARED)
 async def test_a_longer_outage_of_all_processes_repeats_nothing_without_an_order(cell):
     await assert_owner_is_awaited(cell, silent=False)
 
 
+@pytest.mark.long
 @cells("", SPARED)
 async def test_a_longer_outage_that_shows_as_no_error_repeats_nothing_without_an_order(cell):
     await assert_owner_is_awaited(cell, silent=True)
@@ -122,7 +126,7 @@ async def test_a_process_does_not_claim_a_lost_message_that_it_still_handles(cel
     assert len(cell.begins(item)) == 1
 
 
-@pytest.mark.parametrize("silent", [False, pytest.param(True, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("silent", [False, pytest.param(True, marks=pytest.mark.repetition)])
 @cells("postgres_lease-none", [f"{server}_lease-none" for server in ("sqlite", "postgres", "mysql")])
 async def test_claims_of_the_inbox_and_permits_outlast_a_shorter_outage_of_the_store(
     cell_name, site, monkeypatch, silent

@@ -44,6 +44,14 @@ _NAMED = {
     "test_a_requeued_letter_has_no_deadline": "redis-none",
     "test_a_request_gets_its_own_reply": "redis-key",
 }
+_SLOW = {  # each waits for several leases or restarts
+    "test_a_live_process_keeps_its_messages",
+    "test_a_process_keeps_a_message_that_it_has_taken_over",
+    "test_a_retry_waits_through_many_restarts",
+    "test_many_killers",
+    "test_the_age_of_a_requeued_letter_starts_again",
+    "test_the_first_crash_counts_and_so_does_the_next",
+}
 _MORTAL = [name for name in PROMISING if not name.startswith("memory")]
 _PUBLISHED = [name for name in _MORTAL if not name.startswith("postgres_wal")]  # a change is no publish
 _AMONG = {
@@ -66,14 +74,15 @@ def _cells_of(name):
         cell = f"{form}-{order}"
         if cell in among and broker_of(cell) not in map(broker_of, named):
             named.append(cell)
-    return cases_of(name, named, among)
+    return cases_of(name, named, among, marks=pytest.mark.slow if name in _SLOW else ())
 
 
 _CELLS = {name: _cells_of(name) for name in dir(PromiseConformance) if name.startswith("test_")}
-assert _NAMED.keys() | _AMONG.keys() <= _CELLS.keys()
+assert _NAMED.keys() | _AMONG.keys() | _SLOW <= _CELLS.keys()
 
 
-@pytest.mark.soak_for(how="move")
+@pytest.mark.cases("repetition", how="move")
+@pytest.mark.timeout(1800)  # in one test, each of about 70 deaths waits for a lease
 class TestPromises(PromiseConformance):
     runs_promises = True
     patience = 60.0

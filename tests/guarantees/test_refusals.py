@@ -197,6 +197,7 @@ async def test_so_is_every_other_refusal(cell_name, server, tmp_path, caplog):
             await assert_outlasts(refusal, server, *shop(cell_name, server, tmp_path), caplog)
 
 
+@pytest.mark.pgbouncer
 @cells("", ["postgres_lease-key", "postgres_rowlock-none"])
 @pytest.mark.parametrize("pooled", [True])
 async def test_also_behind_a_pooler(cell_name, server, tmp_path, caplog):

@@ -32,8 +32,11 @@ LIMITS = {
 }
 
 
+@pytest.mark.slow
 @cells("sqlite_lease-none postgres_lease-key")
-@pytest.mark.parametrize("kind", ["running", *(pytest.param(kind, marks=pytest.mark.soak) for kind in [*LIMITS][1:])])
+@pytest.mark.parametrize(
+    "kind", ["running", *(pytest.param(kind, marks=pytest.mark.repetition) for kind in [*LIMITS][1:])]
+)
 async def test_unequal_processes_use_the_whole_limit_and_no_more(cell, kind):
     options = {"limit": LIMITS[kind]}
     if cell.refuses("limit", **options) or (kind == "and by key" and cell.refuses("limit by key", **options)):

@@ -3,6 +3,8 @@
 import asyncio
 import re
 
+import pytest
+
 from streamfw import Limit
 
 from .cell import CELLS, cells, refusal
@@ -17,6 +19,7 @@ async def assert_no_stall(cell):
     cell.open_gate()  # the client's end would wait for a transaction on its store
 
 
+@pytest.mark.slow
 @cells("sqlite_lease-key")
 async def test_a_source_that_hangs_fails_health(cell):
     await cell.start(stall=STALL, workers=2)

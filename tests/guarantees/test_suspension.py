@@ -22,8 +22,9 @@ async def suspend(cell, member):
         await cell.until("the process is suspended", lambda: process.status() == psutil.STATUS_STOPPED)
 
 
+@pytest.mark.slow
 @cells("sqlite_lease-key rabbit_quorum-key", MORTAL)
-@pytest.mark.parametrize("thread", [False, pytest.param(True, marks=pytest.mark.soak)], ids=["async", "thread"])
+@pytest.mark.parametrize("thread", [False, pytest.param(True, marks=pytest.mark.repetition)], ids=["async", "thread"])
 async def test_a_message_that_was_lost_in_its_middleware_does_not_begin(cell, thread):
     if FORMS[cell.form].server == "rabbit":
         cell.site.options = {"heartbeat": 1}

@@ -3,6 +3,8 @@
 import asyncio
 import re
 
+import pytest
+
 from streamfw import DeadLetter, Limit
 from streamfw.testing.conformance._promises_outcomes import until_expired
 
@@ -10,6 +12,7 @@ from .cell import CELLS, cells
 from .service import BESIDE
 
 
+@pytest.mark.slow
 @cells("postgres_lease-none stored_redis-none stored_nats-none")
 async def test_keys_that_wait_for_a_limit_hold_back_no_other(cell):
     store = BESIDE if cell.form.startswith(("kafka", "rabbit")) else None

@@ -60,7 +60,6 @@ def test_a_url_names_servers_login_and_options() -> None:
     )
 
 
-@pytest.mark.soak
 def test_a_url_alone_is_the_defaults() -> None:
     assert parsed("kafka://localhost") == Settings(bootstrap=("localhost:9092",))
     assert parsed("kafka+tls://localhost:1") == Settings(bootstrap=("localhost:1",), tls=True)
@@ -244,7 +243,6 @@ async def test_client_arguments_of_each_way_in(certificates: Path) -> None:
     assert context_of(settings) is context  # made once
 
 
-@pytest.mark.soak
 async def test_a_key_with_a_passphrase_is_refused_and_nobody_is_asked(certificates: Path) -> None:
     files = {"cert": str(certificates / "server.crt"), "key": str(certificates / "locked.key")}
     with pytest.raises(ValueError, match="without a passphrase"):
@@ -265,7 +263,7 @@ async def test_a_renewed_certificate_is_read_again(tmp_path: Path, certificates:
 # ---------------------------------------------------------------------- ways in, and refusals
 
 
-@pytest.mark.soak_for(mechanism=["SCRAM-SHA-256", "SCRAM-SHA-512"])
+@pytest.mark.cases("repetition", mechanism=["SCRAM-SHA-256", "SCRAM-SHA-512"])
 @pytest.mark.parametrize("mechanism", MECHANISMS)
 @pytest.mark.parametrize("tls", [False, True])
 async def test_every_login_works_with_and_without_tls(kafka: Kafka, mechanism: str, tls: bool) -> None:

@@ -155,7 +155,6 @@ async def test_missing_topics_are_made_where_asked(kafka: Kafka) -> None:
 # ------------------------------------------------------------------ a pattern
 
 
-@pytest.mark.soak
 async def test_a_pattern_is_of_whole_names_and_topics_that_come_later(kafka: Kafka) -> None:
     prefix = new_name("p")
     for name in (f"{prefix}-a", f"{prefix}-ab", f"x{prefix}-a"):
@@ -172,7 +171,6 @@ async def test_a_pattern_is_of_whole_names_and_topics_that_come_later(kafka: Kaf
         await one.expect_nothing(0.3)
 
 
-@pytest.mark.soak
 async def test_a_pattern_never_reads_its_own_dead_letters(kafka: Kafka) -> None:
     prefix = new_name("p")
     await kafka.create_topic(f"{prefix}.orders", 2)
@@ -207,7 +205,6 @@ async def test_a_pattern_that_matches_nothing_yet_waits_for_topics(kafka: Kafka)
 # ------------------------------------------------------------------ explicit partitions
 
 
-@pytest.mark.soak
 async def test_explicit_partitions_are_read_alone_and_committed(kafka: Kafka) -> None:
     name, group = await filled(kafka, 12, 3), new_name("group")
     async with member(kafka, Topic(name, partitions=[0, 2]), group) as one:
@@ -246,7 +243,6 @@ async def transaction(kafka: Kafka, name: str, *bodies: bytes, commit: bool) -> 
         await (producer.commit_transaction() if commit else producer.abort_transaction())
 
 
-@pytest.mark.soak
 async def test_aborted_records_are_seen_only_where_asked(kafka: Kafka) -> None:
     name = await topic(kafka, 1)
     await transaction(kafka, name, b"yes", commit=True)
@@ -289,7 +285,6 @@ async def test_the_lag_is_0_behind_the_markers_of_transactions(kafka: Kafka, iso
 # ------------------------------------------------------------------ gaps
 
 
-@pytest.mark.soak
 async def test_a_compacted_topic_has_gaps_and_they_are_nobodys(kafka: Kafka) -> None:
     """Positions in gaps are never handled, and do not hold the committed one up."""
     name, group = await topic(kafka, 1, **COMPACTED_AT_ONCE), new_name("group")
@@ -331,7 +326,6 @@ async def compacted(kafka: Kafka, name: str, count: int) -> list[int]:
     return kept if len(kept) < count // 2 else []
 
 
-@pytest.mark.soak
 async def test_what_was_deleted_before_it_was_read_is_told_and_skipped(
     kafka: Kafka, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -395,7 +389,6 @@ async def delete_before(kafka: Kafka, name: str, offset: int) -> None:
 # ------------------------------------------------------------------ size
 
 
-@pytest.mark.soak
 async def test_a_record_that_the_topic_does_not_take_is_refused_alone(kafka: Kafka) -> None:
     """5 MB where the server takes 1: the limit is named, and what was published with it is stored."""
     name = await topic(kafka, 1)
@@ -420,7 +413,6 @@ async def test_a_foreign_record_of_5_mb_is_consumed_where_the_topic_takes_it(kaf
         assert [len(d.body) for d in taken if d.offset == 1] == [5_000_000] * 2  # type: ignore[attr-defined]
 
 
-@pytest.mark.soak
 async def test_two_topics_of_an_app_do_not_mix(kafka: Kafka) -> None:
     one, two = await filled(kafka, 20), await filled(kafka, 20)
     seen: dict[str, list[int]] = {one: [], two: []}

@@ -143,7 +143,6 @@ async def test_a_silent_server_ends_a_statement(mysql):
         proxy.cut()
 
 
-@pytest.mark.soak
 async def test_the_server_frees_the_rows_of_a_renewal_whose_connection_has_fallen_silent(mysql):
     """Otherwise the next renewals would skip these rows until their leases have ended."""
     has_locked, lock = asyncio.Event(), "select version from streamfw_format for update skip locked"

@@ -31,7 +31,6 @@ def unusual(server):
     return f"set names latin1, sql_mode = '{modes}', sql_select_limit = 1, sql_safe_updates = 1"
 
 
-@pytest.mark.soak
 async def test_the_settings_of_a_server_change_no_message(services_directory):
     seen = []
 

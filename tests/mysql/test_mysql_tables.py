@@ -175,7 +175,7 @@ async def test_a_claim_of_nearly_all_rows_does_not_wait_for_the_others(mysql, ur
             assert await app.connection().database.settle(work) == 399
 
 
-@pytest.mark.soak  # a rare fault, or a repetition with more processes
+@pytest.mark.repetition  # a rare fault, or a repetition with more processes
 @FORMS
 async def test_a_dead_letter_beyond_the_packet_size_holds_up_no_other_row(mysql, url, form):
     mysql.sql(

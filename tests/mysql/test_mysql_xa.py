@@ -33,7 +33,6 @@ async def test_without_xa_only_ddl_keeps_the_writes_of_a_failed_attempt(mysql, u
     assert mysql.sql("select * from effect") == [("ddl",), ("none",)]
 
 
-@pytest.mark.soak
 async def test_the_binary_log_has_xa_only_on_mysql_and_with_the_option(services_directory):
     @subscriber("a", transactional=True)
     async def handle(number: int, db: Transaction):

@@ -15,7 +15,7 @@ from .kit import app_of
 STREAM, GROUP = "streamfw-orders", "orders==shop"
 
 
-@pytest.mark.soak
+@pytest.mark.repetition
 @pytest.mark.parametrize("order", [None, "key"])
 @pytest.mark.parametrize("fault", ["election", "kill"])
 async def test_a_new_leader_is_an_outage_and_uses_no_attempt(own_nats_cluster, order, fault):
@@ -56,7 +56,6 @@ async def test_a_new_leader_is_an_outage_and_uses_no_attempt(own_nats_cluster, o
     assert [cluster.api(f"STREAM.INFO.{one}")["config"]["num_replicas"] for one in (STREAM, "KV_streamfw")] == [3, 3]
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("replicas", [1, 3])
 async def test_replicas_on_an_old_server_get_a_warning(own_nats_cluster, replicas):
     broker = NatsBroker(own_nats_cluster.url.partition("?")[0], replicas=replicas)

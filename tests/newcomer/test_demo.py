@@ -28,7 +28,7 @@ from tests.services.nats import Nats
 from tests.services.postgres import Postgres
 from tests.services.rabbit import Rabbit
 
-pytestmark = pytest.mark.xdist_group("embedded")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("embedded")]
 
 ROOT = Path(__file__).parents[2]
 ROUNDS = 2
@@ -100,8 +100,8 @@ def test_demo_on_embedded_postgres_agrees_although_a_worker_is_killed(home: Path
         assert not server_runs(home)
 
 
-@pytest.mark.soak  # a rare state, with several processes
-@pytest.mark.soak_for(how=[signal.SIGTERM, signal.SIGKILL])  # another form of the same
+@pytest.mark.repetition  # a rare state, with several processes
+@pytest.mark.cases("repetition", how=[signal.SIGTERM, signal.SIGKILL])  # another form of the same
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
 def test_demo_that_is_interrupted_leaves_nothing_behind(home: Path, how: signal.Signals) -> None:
     demo = subprocess.Popen(command(f"postgres+embedded://{home}", "--json"), cwd=ROOT, stdout=subprocess.DEVNULL)
@@ -117,7 +117,7 @@ def test_demo_that_is_interrupted_leaves_nothing_behind(home: Path, how: signal.
     assert not server_runs(home)
 
 
-@pytest.mark.soak  # a rare fault, or a repetition with more processes
+@pytest.mark.postgres
 async def test_demo_on_a_server_touches_only_its_own_schemas(database: Postgres) -> None:
     connection = await database.connect()
     await connection.execute("create schema streamfw; create table streamfw.mine as select 1 as kept")
@@ -130,14 +130,14 @@ async def test_demo_on_a_server_touches_only_its_own_schemas(database: Postgres)
     await connection.close()
 
 
-@pytest.mark.soak  # a rare fault, or a repetition with more processes
+@pytest.mark.postgres
 def test_demo_on_the_shared_reader_agrees_although_a_worker_is_killed(database: Postgres) -> None:
     report = result(run_demo(database.dsn, "--json", "--shared"))
     assert_agrees(report)
     assert report["killed"] is not None
 
 
-@pytest.mark.soak  # a rare fault, or a repetition with more processes
+@pytest.mark.kafka
 async def test_demo_on_kafka_agrees_although_a_worker_is_killed(kafka: Kafka) -> None:
     broker = f"{kafka.url}/?create_topics=true&partitions=4"
     done = await asyncio.to_thread(run_demo, broker, "--json")
@@ -147,7 +147,7 @@ async def test_demo_on_kafka_agrees_although_a_worker_is_killed(kafka: Kafka) ->
     assert done.stderr == ""
 
 
-@pytest.mark.soak  # a rare fault, or a repetition with more processes
+@pytest.mark.rabbit
 async def test_demo_on_rabbitmq_agrees_although_a_worker_is_killed(rabbit: Rabbit) -> None:
     done = await asyncio.to_thread(run_demo, rabbit.url, "--json")
     report = result(done)
@@ -157,13 +157,13 @@ async def test_demo_on_rabbitmq_agrees_although_a_worker_is_killed(rabbit: Rabbi
     assert rabbit.password not in done.stdout
 
 
-@pytest.mark.soak  # a repetition on another broker
+@pytest.mark.nats
 def test_demo_on_nats_agrees_although_a_worker_is_killed(own_nats: Nats) -> None:
     assert_agrees(result(run_demo(own_nats.url, "--json")))
 
 
 # another form of the same
-@pytest.mark.soak_for(broker=[f"{scheme}://me:secret@127.0.0.1:1" for scheme in ("redis", "nats", "amqp")])
+@pytest.mark.cases("repetition", broker=[f"{scheme}://me:secret@127.0.0.1:1" for scheme in ("redis", "nats", "amqp")])
 @pytest.mark.parametrize(
     ("broker", "says"),
     [

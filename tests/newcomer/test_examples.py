@@ -33,7 +33,7 @@ from tests.services._homes import free_port
 from tests.services.kafka import Kafka
 from tests.services.postgres import Postgres
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 Start = Callable[..., "subprocess.Popen[bytes]"]
 URL = "STREAMFW_BROKERS__DEFAULT__URL"
 
@@ -95,6 +95,7 @@ def fetched(url: str, data: dict[str, str] | None = None) -> Any:
         return None
 
 
+@pytest.mark.postgres
 @pytest.mark.parametrize("folder", ["fastapi_orders"], indirect=True)
 def test_orders_behind_fastapi(folder: Path, database: Postgres, start: Start) -> None:
     assert "3 passed" in run(
@@ -119,7 +120,7 @@ def test_orders_behind_fastapi(folder: Path, database: Postgres, start: Start) -
         assert sql.execute("select count from stock where item = 'tea'").fetchone() == (1,)
 
 
-@pytest.mark.soak  # tests/django/test_guide.py starts a project with Django too
+@pytest.mark.postgres
 @pytest.mark.parametrize("folder", ["django_orders"], indirect=True)
 def test_orders_behind_django(folder: Path, database: Postgres, start: Start) -> None:
     environ = {"DATABASE_URL": database.dsn}
@@ -153,6 +154,7 @@ class Site(SimpleHTTPRequestHandler):
     def log_message(self, format: str, *args: Any) -> None: ...
 
 
+@pytest.mark.postgres
 @pytest.mark.parametrize("folder", ["scraper"], indirect=True)
 def test_a_scraper(folder: Path, database: Postgres, start: Start) -> None:
     environ = {URL: database.dsn, "STREAMFW_BROKERS__DEFAULT__AUTO_MIGRATE": "true"}

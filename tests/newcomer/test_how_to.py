@@ -129,6 +129,7 @@ async def test_alembic_keeps_our_tables_on_sqlite() -> None:
     assert dropped_by_alembic("sqlite:///shop.db", module_of("alembic").include_name) == {"obsolete"}
 
 
+@pytest.mark.postgres
 @pytest.mark.filterwarnings("ignore::sqlalchemy.exc.SAWarning", "ignore::UserWarning")
 @pytest.mark.usefixtures("migrated")
 def test_alembic_keeps_our_tables_on_postgres(database: Postgres) -> None:
@@ -138,6 +139,7 @@ def test_alembic_keeps_our_tables_on_postgres(database: Postgres) -> None:
     assert dropped_by_alembic(url, module_of("alembic").include_name, schemas=True) == {"obsolete"}
 
 
+@pytest.mark.slow
 def test_dotenv_configures_a_command() -> None:
     written("env-files")
     shutil.copy(ROOT / "examples/deploy/shop.py", HERE)
@@ -201,11 +203,14 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_sentry_gets_failures_and_dead_letters() -> None:
     written("sentry")
     python("-c", WITH_SENTRY, SENTRY_DSN="")
 
 
+@pytest.mark.slow
+@pytest.mark.postgres
 def test_the_pod_starts_answers_its_probes_and_drains(database: Postgres) -> None:
     """No cluster runs here. The commands of the manifest do, with the variables that Kubernetes sets."""
     pod = yaml.safe_load(written("kubernetes").file("worker.yaml"))["spec"]["template"]["spec"]

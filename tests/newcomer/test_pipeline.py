@@ -46,7 +46,7 @@ class Browser(httpx.Client):
         return seen
 
 
-@pytest.mark.soak  # `make newest` runs it too
+@pytest.mark.long
 @pytest.mark.parametrize("broker", ["sqlite", "redis"])
 @pytest.mark.parametrize("folder", ["django_documents"], indirect=True)
 def test_documents(folder, start, broker, request, monkeypatch):  # noqa: F811

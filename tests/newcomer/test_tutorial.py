@@ -21,6 +21,8 @@ from tests.services._homes import free_port
 from .blocks import ROOT
 from .walk import PATIENCE, STEP, Walk, matches
 
+pytestmark = pytest.mark.tools
+
 INSTALL = os.environ.get("TEST_TUTORIAL_INSTALL", "")
 
 
@@ -67,6 +69,8 @@ class Reader(Walk):
             assert "1 dead letter requeued" in text_of(browser.post(confirm.url.join(path), data=fields))
 
 
+@pytest.mark.kafka
+@pytest.mark.postgres
 @pytest.mark.timeout(900)
 def test_the_page_says_what_happens(tmp_path: Path, database, kafka) -> None:
     servers = {"postgresql://postgres:secret@localhost/shop": database.dsn, "kafka://localhost:9092": kafka.url}
@@ -76,7 +80,9 @@ def test_the_page_says_what_happens(tmp_path: Path, database, kafka) -> None:
     assert reader.typed[-1] == "streamfw check worker:app"
 
 
-@pytest.mark.soak  # a repetition on another broker
+@pytest.mark.long
+@pytest.mark.nats
+@pytest.mark.postgres
 @pytest.mark.timeout(900)
 def test_the_shop_moves_to_nats_by_its_configuration(tmp_path: Path, database, own_nats) -> None:
     servers = {"postgresql://postgres:secret@localhost/shop": database.dsn, "kafka://localhost:9092": own_nats.url}

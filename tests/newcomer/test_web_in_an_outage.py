@@ -96,21 +96,24 @@ async def behind_a_proxy(url):
         await follow_the_page(url.replace(f":{address.port}", f":{proxy.port}"), take_away, proxy.listen)
 
 
+@pytest.mark.redis
 async def test_on_redis(own_redis):
     await behind_a_proxy(own_redis.url)
 
 
-@pytest.mark.soak
+@pytest.mark.nats
 async def test_on_nats(own_nats):
     await behind_a_proxy(own_nats.url)
 
 
-@pytest.mark.soak
+@pytest.mark.long
+@pytest.mark.rabbit
 async def test_on_rabbitmq(rabbit):
     await behind_a_proxy(rabbit.url)
 
 
-@pytest.mark.soak
+@pytest.mark.long
+@pytest.mark.kafka
 async def test_on_kafka(own_kafka):
     url = f"{own_kafka.facts.url}?create_topics=true"
     await follow_the_page(url, lambda: to_thread(own_kafka.stop), lambda: to_thread(own_kafka.start))

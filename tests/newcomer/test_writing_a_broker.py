@@ -96,7 +96,7 @@ def running(command: list[str], project: Path, variables: dict[str, str]) -> Ite
 # The suite
 
 
-@pytest.mark.soak
+@pytest.mark.repetition
 class TestItsPromises(PromiseConformance):
     runs_promises = True
     patience = 60.0
@@ -123,6 +123,7 @@ def test_the_example_runs_the_whole_suite_and_overrides_none_of_it() -> None:
         assert getattr(TestFileBroker, name) is getattr(BrokerConformance, name)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(180)  # three interpreters, on a machine that is busy with other tests
 def test_a_stranger_runs_it_from_a_copy_of_the_example(project: Path) -> None:
     """In a directory of its own, with pytest's defaults: all of it is found; one test of each level is run."""
@@ -139,6 +140,7 @@ def test_a_stranger_runs_it_from_a_copy_of_the_example(project: Path) -> None:
 # The registration
 
 
+@pytest.mark.slow
 def test_the_commands_of_the_page(project: Path) -> None:
     (console,) = [block for block in PAGE.blocks if block.language == "console" and "streamfw run" in block.code]
     export, publish, run = [shlex.split(line.removeprefix("$ ")) for line in console.code.splitlines()]
@@ -170,6 +172,7 @@ def test_its_options_in_the_configuration(project: Path) -> None:
 # What the page says beyond the suite
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_a_message_that_kills_its_process_takes_no_other_along(project: Path, broker: Broker) -> None:
     """Among 40, one kills every process that handles it: it is the only dead letter, after its three attempts."""

@@ -7,12 +7,10 @@ from tests.guarantees.cell import refusal
 from .test_operations import QUEUES
 from .world import LONG, SHORT
 
-pytestmark = pytest.mark.slow
-
 
 def _cells(*in_slice, among=QUEUES):
     with_ages = [name for name in among if "rabbit" not in name]
-    return [pytest.param(name, marks=() if name in in_slice else pytest.mark.soak) for name in with_ages]
+    return [pytest.param(name, marks=() if name in in_slice else pytest.mark.repetition) for name in with_ages]
 
 
 @pytest.fixture
@@ -49,7 +47,7 @@ def test_the_age_begins_when_a_message_is_due(history):
 
 
 @pytest.mark.parametrize("cell_name", _cells("memory-key", "sqlite_lease-key", "postgres_rowlock-none", "redis-key"))
-@pytest.mark.parametrize("transactional", [False, pytest.param(True, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("transactional", [False, pytest.param(True, marks=pytest.mark.repetition)])
 def test_an_interrupted_run_is_no_age(history, cell_name, transactional):
     """The message behind it has not run, and so keeps its age."""
     transactional = transactional and not refusal(cell_name, "transactions") and "stored" not in cell_name

@@ -38,10 +38,11 @@ def seeded_cases():
     for cell, count in SLICE.items():
         yield pytest.param(cell, count, 0, id=cell)
     for number, cell in enumerate(QUEUES * SEEDS, start=1):
-        marks = [pytest.mark.soak, pytest.mark.timeout(3600)]
+        marks = [pytest.mark.repetition, pytest.mark.timeout(3600)]
         yield pytest.param(cell, PER_SEED, number, id=f"{cell}-seed{number:03}", marks=marks)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("cell_name", "count", "number"), list(seeded_cases()))
 def test_every_answer_and_view_agrees_with_the_model(new_history, count, number):
     options = settings(
@@ -57,7 +58,7 @@ def test_every_answer_and_view_agrees_with_the_model(new_history, count, number)
 
 def _cells(*in_slice):
     ordered = [name for name in QUEUES if name.endswith("-key")]
-    return [pytest.param(name, marks=() if name in in_slice else pytest.mark.soak) for name in ordered]
+    return [pytest.param(name, marks=() if name in in_slice else pytest.mark.repetition) for name in ordered]
 
 
 REPAIRS = [
@@ -87,7 +88,7 @@ def test_each_repair_of_a_held_key(new_history):
         history.teardown()
 
 
-@pytest.mark.soak
+@pytest.mark.repetition
 @pytest.mark.parametrize("cell_name", ["stored_kafka-none"])
 @pytest.mark.parametrize(("name", "arguments"), [("purge", {}), ("discard", {"pick": 0, "dead_letter": False})])
 def test_a_refusal_leaves_the_store_alone(new_history, name, arguments):
@@ -120,7 +121,6 @@ def test_a_retry_topic_has_messages_in_every_state(new_history):
         history.teardown()
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("cell_name", ["rabbit_quorum-none"])
 def test_a_delay_of_the_server_outlasts_its_group(new_history):
     history = new_history()
@@ -134,7 +134,6 @@ def test_a_delay_of_the_server_outlasts_its_group(new_history):
         history.teardown()
 
 
-@pytest.mark.soak  # tests/guarantees has the same on every form
 @pytest.mark.parametrize("cell_name", SHARING)
 def test_unequal_replicas_use_the_whole_limit(new_history):
     history = new_history()
@@ -149,8 +148,10 @@ def test_unequal_replicas_use_the_whole_limit(new_history):
         history.teardown()
 
 
-@pytest.mark.parametrize("state", ["draining", pytest.param("paused", marks=pytest.mark.soak)])
-@pytest.mark.parametrize("cell_name", [SHARING[0], *(pytest.param(one, marks=pytest.mark.soak) for one in SHARING[1:])])
+@pytest.mark.parametrize("state", ["draining", pytest.param("paused", marks=pytest.mark.repetition)])
+@pytest.mark.parametrize(
+    "cell_name", [SHARING[0], *(pytest.param(one, marks=pytest.mark.repetition) for one in SHARING[1:])]
+)
 def test_a_queue_works_while_its_replica_retires(new_history, state):
     """Then a deploy removes the subscriber, and leaves a retry and a delayed message behind."""
     history = new_history()

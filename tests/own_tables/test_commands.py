@@ -96,7 +96,7 @@ async def failed_once(db, table, count):
         await db.has(count, db.messages)
 
 
-@pytest.mark.soak_for(db="postgres")
+@pytest.mark.cases("repetition", db="postgres")
 @pytest.mark.parametrize("roles", [{}, {"done": "done"}, {"status": "state", "status_pending": 1, "status_done": 2}])
 async def test_a_copied_letter_goes_back_to_its_table_as_it_was(db, roles):
     raw = "'\\xff00'" if db.name == "postgres" else "x'ff00'"

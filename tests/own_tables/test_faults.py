@@ -12,12 +12,15 @@ from tests.helpers import PATIENCE, eventually, pumps_of
 
 from .kit import QUICKLY, Job, ack, fetch, handler_of, jobs, only, settle, without
 
-# Only in the soak: another form.
-# Only in the soak: SQLite has the same leases.
-pytestmark = [pytest.mark.soak_for(form="advisory"), pytest.mark.soak_for(db="mysql", form="lease")]
+# Only in the matrix: another form.
+# Only in the matrix: SQLite has the same leases.
+pytestmark = [
+    pytest.mark.cases("repetition", form="advisory"),
+    pytest.mark.cases("repetition", db="mysql", form="lease"),
+]
 
 
-@pytest.mark.soak_for(db="postgres")
+@pytest.mark.cases("repetition", db="postgres")
 @pytest.mark.parametrize(
     ("role", "kind"),
     [
@@ -73,8 +76,9 @@ async def test_a_row_that_kills_its_process_is_dead_after_a_delivery_alone(db):
     assert await db.column("select n from job where why like '%died%' or why like 'ProcessDied%'") == [3]
 
 
-@pytest.mark.soak_for(db=["mysql", "postgres"], form="lease")  # another form of the same
-@pytest.mark.soak_for(form="advisory")
+@pytest.mark.slow
+@pytest.mark.cases("repetition", db=["mysql", "postgres"], form="lease")  # another form of the same
+@pytest.mark.cases("repetition", form="advisory")
 async def test_a_handler_outlasts_its_lease(db, form, monkeypatch):
     monkeypatch.setattr("streamfw_postgres.own.opening.IDLE", 1.0)
     await db.fill(1)
@@ -210,9 +214,9 @@ async def test_a_transaction_whose_statement_leaves_the_row_pending_commits_noth
     assert await db.count("effect") == 0
 
 
-@pytest.mark.soak_for(db="postgres")
-@pytest.mark.soak_for(form=["rowlock", "advisory"], transactional=True)  # another form of the same
-@pytest.mark.soak_for(form="lease", transactional=False)
+@pytest.mark.cases("repetition", db="postgres")
+@pytest.mark.cases("repetition", form=["rowlock", "advisory"], transactional=True)  # another form of the same
+@pytest.mark.cases("repetition", form="lease", transactional=False)
 @without("sqlite")
 @pytest.mark.parametrize("transactional", [False, True])
 async def test_cut_connections_lose_nothing(db, form, transactional):
@@ -369,6 +373,7 @@ async def test_any_error_of_the_query_concerns_one_row(db):
     await passed_over(db, jobs(query=f"select id, {(await db.odd()).format(n='n')} as n from claimed"))
 
 
+@pytest.mark.slow
 @without("advisory")
 async def test_any_error_of_an_own_statement_concerns_one_row(db, form):
     await db.fill(6)

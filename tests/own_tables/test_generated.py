@@ -6,16 +6,16 @@ from .kit import Postgres
 from .postgres_shapes import PostgresShape
 from .trials import try_tables
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
-@pytest.mark.soak_for(db="postgres")  # another form of the same
+@pytest.mark.cases("repetition", db="postgres")  # another form of the same
 async def test_each_row_of_any_table_is_handled(db):
     await try_tables(db, [*range(11), 211])  # that one has a question mark in the name of a value
 
 
 @pytest.mark.parametrize(
-    ("fixture", "first"), [("database", 0), pytest.param("database15", 1000, marks=pytest.mark.soak)]
+    ("fixture", "first"), [("database", 0), pytest.param("database15", 1000, marks=pytest.mark.repetition)]
 )
 async def test_each_row_of_any_table_of_postgres_is_handled(request, fixture, first):
     with Postgres(request.getfixturevalue(fixture)) as db:

@@ -36,7 +36,7 @@ class Payment(msgspec.Struct):
     a: int = 0
 
 
-@pytest.mark.soak_for(db="postgres")
+@pytest.mark.cases("repetition", db="postgres")
 async def test_a_default_does_not_stand_in_for_a_renamed_column(db, form):
     await db.sql(TABLE)
     seen = []

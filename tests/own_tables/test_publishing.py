@@ -18,7 +18,7 @@ BARE = QueueTable("job", id="id", name="bare")
 NUMBERS = "select n from job order by id"
 
 
-@pytest.mark.soak_for(db="postgres")
+@pytest.mark.cases("repetition", db="postgres")
 async def test_the_table_of_a_subscriber_is_a_route(db, form):
     seen = []
 

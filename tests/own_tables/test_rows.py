@@ -16,12 +16,15 @@ from tests.helpers import eventually, pumps_of
 
 from .kit import QUICKLY, Job, NewJob, bare, fetch, handler_of, jobs, without
 
-# Only in the soak: SQLite has the same leases.
-# Only in the soak: MySQL has the same row locks.
-pytestmark = [pytest.mark.soak_for(db="mysql", form="lease"), pytest.mark.soak_for(db="postgres", form="rowlock")]
+# Only in the matrix: SQLite has the same leases.
+# Only in the matrix: MySQL has the same row locks.
+pytestmark = [
+    pytest.mark.cases("repetition", db="mysql", form="lease"),
+    pytest.mark.cases("repetition", db="postgres", form="rowlock"),
+]
 
 
-@pytest.mark.soak_for(db="postgres")
+@pytest.mark.cases("repetition", db="postgres")
 async def test_two_processes_handle_each_row_once(db, form):
     await db.fill(300)
     seen = []
@@ -166,7 +169,7 @@ async def test_quoted_names_a_composite_key_and_a_token(db, form):
     assert len(seen) == len(set(seen)) == 12
 
 
-@pytest.mark.soak_for(db="postgres")
+@pytest.mark.cases("repetition", db="postgres")
 async def test_the_services_own_sql(db, form):
     await db.sql(
         "create table person (id int, email text)",
@@ -203,7 +206,7 @@ async def test_the_services_own_sql(db, form):
     ]
 
 
-@pytest.mark.soak_for(db="postgres")
+@pytest.mark.cases("repetition", db="postgres")
 @pytest.mark.parametrize("batch", [None, Batch(7, wait=0.01)], ids=["single", "batch"])
 async def test_a_transaction_commits_its_writes_with_the_row(db, form, batch):
     await db.fill(30)
@@ -242,8 +245,8 @@ async def test_a_shared_commit(db, form):
     assert await db.column("select n from effect order by n") == [*range(1, 15), *range(16, 41)]
 
 
-@pytest.mark.soak_for(form="advisory")
-@pytest.mark.soak_for(db=["mysql", "postgres"], form="lease", transactional=True)  # another form of the same
+@pytest.mark.cases("repetition", form="advisory")
+@pytest.mark.cases("repetition", db=["mysql", "postgres"], form="lease", transactional=True)  # another form of the same
 @without("rowlock")
 @pytest.mark.parametrize("transactional", [False, True])
 async def test_order_by_key_over_processes_and_retries(db, form, transactional):
@@ -427,7 +430,7 @@ async def test_integer_times_as_in_the_jobs_of_laravel(db, form):
     assert await db.count("jobs where available_at - created_at between 7200 and 7202 and attempts = 0") == 1
 
 
-@pytest.mark.soak_for(db="postgres")
+@pytest.mark.cases("repetition", db="postgres")
 @pytest.mark.parametrize("transactional", [False, True])
 async def test_a_status_with_its_values(db, form, transactional):
     numbers = transactional and form == "lease"

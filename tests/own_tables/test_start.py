@@ -19,7 +19,7 @@ async def refusal(db, table, **options):
     return str(raised.value)
 
 
-@pytest.mark.soak_for(db="postgres")
+@pytest.mark.cases("repetition", db="postgres")
 async def test_the_start_names_the_mistake(db):
     await db.sql(
         "create view seen as select * from job",
@@ -105,7 +105,7 @@ async def test_an_order_asks_for_an_index_on_the_key(db, caplog):
         assert "index" not in caplog.text
 
 
-@pytest.mark.soak_for(db="postgres")
+@pytest.mark.cases("repetition", db="postgres")
 @pytest.mark.parametrize(
     "roles",
     [

@@ -14,7 +14,7 @@ from streamfw.testing import TestApp
 from .kit import Job, NewJob, jobs
 
 
-@pytest.mark.soak_for(db="postgres")
+@pytest.mark.cases("repetition", db="postgres")
 @pytest.mark.parametrize("live", [False, True])
 async def test_rows_are_messages_with_any_codec(db, form, live):
     table, seen = jobs(form), []

@@ -10,7 +10,6 @@ from benchmarks.scenarios.rabbit.jobs import READERS, SENDERS, publishing, readi
 from tests.services.rabbit import Rabbit, RabbitServerError
 
 # A benchmark checks its own results.
-pytestmark = pytest.mark.soak
 
 COUNT = 150
 PEERS = ("FastStream",)

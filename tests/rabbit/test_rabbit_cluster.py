@@ -80,7 +80,7 @@ async def cast(three: OwnCluster, role: Role, queue: str) -> tuple[int, int]:
 
 
 # Which transport it is makes no difference to the cluster; each has its turn.
-@pytest.mark.soak  # three nodes overload two cores
+@pytest.mark.repetition  # three nodes overload two cores
 @pytest.mark.parametrize(
     ("role", "end", "transport"),
     [("follower", "stop", "fast"), ("connected", "kill", "aiormq"), ("leader", "kill", "fast")],

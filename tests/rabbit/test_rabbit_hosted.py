@@ -25,8 +25,8 @@ from tests.rabbit.rabbit_broker_kit import connected, member, outgoing, raw, sen
 from tests.services import rabbit as services
 from tests.services._certificates import make_certificates
 
-# Only in the soak: the fallback transport.
-pytestmark = [pytest.mark.xdist_group("hosted_rabbit"), pytest.mark.soak_for(transport="aiormq")]
+# Only in the matrix: the fallback transport.
+pytestmark = [pytest.mark.xdist_group("hosted_rabbit"), pytest.mark.cases("repetition", transport="aiormq")]
 
 KEY = b"a key that signs the test tokens"
 
@@ -70,7 +70,6 @@ def change_password(server, password):
     server.evaluate(f'rabbit_auth_backend_internal:change_password(<<"{server.user}">>, <<"{password}">>, <<"t">>)')
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("subscribes", [False, True])
 async def test_an_app_outlasts_a_refused_login(hosted, tmp_path, caplog, subscribes):
     file, seen = tmp_path / "password", []
@@ -129,7 +128,7 @@ async def test_a_token_is_renewed_on_the_open_connection(hosted, transport):
         assert connection.publishing.connects == 1
 
 
-@pytest.mark.soak
+@pytest.mark.long
 async def test_short_tokens_are_renewed_in_time_and_an_expired_one_is_outlasted(hosted):
     stuck, seen = [], set()
 
@@ -177,7 +176,6 @@ async def test_offsets_on_the_server_outlast_a_new_password(hosted):
         await bookmark.close()
 
 
-@pytest.mark.soak
 async def test_tls_files_are_read_again(hosted, tmp_path):
     make_certificates(tmp_path)
     ca = tmp_path / "trusted.pem"
@@ -209,8 +207,8 @@ def expire(server, seconds):
     server.evaluate(f'ok = rabbit_policy:set(<<"{server.vhost}">>, <<"p">>, <<".*">>, {policy}, 0, <<"queues">>, <<>>)')
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("pause", [8, pytest.param(16, marks=pytest.mark.soak)])
+@pytest.mark.repetition
+@pytest.mark.parametrize("pause", [8, pytest.param(16, marks=pytest.mark.repetition)])
 async def test_waiting_messages_outlast_a_policy_that_expires_queues(hosted, pause, monkeypatch):
     monkeypatch.setattr(keeper, "idle_consumers", connects := Mock(wraps=keeper.idle_consumers))
     expire(hosted, 4)
@@ -250,7 +248,6 @@ async def test_queues_of_an_earlier_process_are_kept_through_faults(hosted, capl
         await eventually(lambda: held == {"orders.dead", "orders.delay.1024000"})
 
 
-@pytest.mark.soak
 async def test_the_documented_rights_are_enough(hosted):
     page = (Path(__file__).parents[2] / "docs" / "rabbitmq.md").read_text()
     hosted.permit(*[re.search(r"NAMES='(.*)'", page)[1]] * 3)

@@ -53,11 +53,11 @@ async def letter_of(other: Raw) -> Any:
         ("direct", "order.new", None, None, "classic"),
         ("direct", "dead", None, "dead", "quorum"),
         ("headers", "", {"version": 2}, None, "quorum"),
-        pytest.param("direct", "failed", None, None, "quorum", marks=pytest.mark.soak),
-        pytest.param("direct", "", None, "", "classic", marks=pytest.mark.soak),
-        pytest.param("topic", "order.#", None, None, "quorum", marks=pytest.mark.soak),
-        pytest.param("fanout", "", None, None, "quorum", marks=pytest.mark.soak),
-        pytest.param("direct", "order.new", None, None, "stream", marks=pytest.mark.soak),
+        pytest.param("direct", "failed", None, None, "quorum", marks=pytest.mark.repetition),
+        pytest.param("direct", "", None, "", "classic", marks=pytest.mark.repetition),
+        pytest.param("topic", "order.#", None, None, "quorum", marks=pytest.mark.repetition),
+        pytest.param("fanout", "", None, None, "quorum", marks=pytest.mark.repetition),
+        pytest.param("direct", "order.new", None, None, "stream", marks=pytest.mark.repetition),
     ],
 )
 async def test_a_letter_reaches_the_queue_behind_any_exchange(
@@ -193,7 +193,7 @@ async def test_a_requeued_letter_keeps_its_routing_key(rabbit: Rabbit, other: Ra
     [
         {"workers": 4},
         {"batch": Batch(4)},
-        pytest.param({"workers": 4, "ordered_by": "key"}, marks=pytest.mark.soak),
+        pytest.param({"workers": 4, "ordered_by": "key"}, marks=pytest.mark.repetition),
     ],
     ids=["single", "batch", "ordered"],
 )
@@ -255,7 +255,7 @@ async def test_a_rejection_of_a_message_that_has_waited_beyond_the_consumer_time
     assert await other.depth("orders") == 0
 
 
-@pytest.mark.parametrize(("queue", "pause"), [("quorum", 1), pytest.param("classic", 5, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("queue", "pause"), [("quorum", 1), pytest.param("classic", 5, marks=pytest.mark.repetition)])
 async def test_a_rejection_after_retry_queues_is_routed_by_its_first_key(
     rabbit: Rabbit, other: Raw, queue: Any, pause: int
 ) -> None:
@@ -309,7 +309,7 @@ async def test_a_rejection_that_the_server_might_delete_stays_in_its_queue(rabbi
         assert (await letter_of(other)).body == b"0"
 
 
-@pytest.mark.parametrize("options", [{}, pytest.param({"workers": 4}, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("options", [{}, pytest.param({"workers": 4}, marks=pytest.mark.repetition)])
 async def test_later_messages_pass_letters_without_a_route(rabbit: Rabbit, other: Raw, options: dict[str, Any]) -> None:
     await declare(other, "direct", "unknown")
     handled = []

@@ -55,7 +55,6 @@ def certificates(tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.mark.soak
 def test_certificates(certificates: Path) -> None:
     ca, cert, key = (certificates / name for name in ("ca.crt", "server.crt", "server.key"))
     settings = parsed("amqps://h/?auth=external", ca=ca, cert=cert, key=key)

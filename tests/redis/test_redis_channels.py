@@ -114,7 +114,7 @@ async def test_retries_dead_letters_and_replies(own_redis):
             await letters.requeue()
 
 
-@pytest.mark.soak
+@pytest.mark.postgres
 async def test_tracked_messages_survive_an_absent_and_a_cut_subscriber(own_redis, client, database):
     def brokers():
         return {"default": broker_of(own_redis), "db": PostgresBroker(database.dsn, auto_migrate=True)}

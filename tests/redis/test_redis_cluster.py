@@ -270,7 +270,7 @@ async def test_a_publish_waits_while_the_cluster_is_down(cluster, tag):
     await asyncio.to_thread(cluster.until_well)
 
 
-@pytest.mark.parametrize("fault", ["frozen", pytest.param("killed", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("fault", ["frozen", pytest.param("killed", marks=pytest.mark.repetition)])
 async def test_a_failover_and_the_way_back(services_directory, fault, caplog):
     """The URL names only the primary that fails. No command times out, and no lease ends."""
     caplog.set_level(logging.INFO, "streamfw.redis")
@@ -306,7 +306,6 @@ async def test_a_failover_and_the_way_back(services_directory, fault, caplog):
     assert "had not replicated is lost" in caplog.text
 
 
-@pytest.mark.soak
 async def test_tls_to_nodes_that_announce_host_names(services_directory, tmp_path):
     cert, key = tmp_path / "cert", tmp_path / "key"  # for a name alone; the nodes also show it to each other as clients
     request = "openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=localhost -addext subjectAltName=DNS:localhost"

@@ -55,7 +55,6 @@ async def test_logins_and_mistakes(own_redis, client, services_directory):
             assert ours not in str(error.value) and theirs not in str(error.value)
 
 
-@pytest.mark.soak
 async def test_tls(services_directory, tmp_path):
     make_certificates(tmp_path)
     files = {"tls_cert_file": "server.crt", "tls_key_file": "server.key", "tls_ca_cert_file": "ca.crt"}

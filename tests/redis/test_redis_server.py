@@ -295,7 +295,6 @@ async def test_a_full_server_blocks_publishers_and_lets_consumers_drain(own_redi
         assert client.xlen("orders") == 0
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("threads", [False, True])
 async def test_handlers_that_publish_drain_a_full_server(own_redis, client, threads):
     async def forward(number: int) -> int:
@@ -403,7 +402,6 @@ async def test_operators_can_look_while_the_server_takes_no_writes(own_redis, cl
         assert type((await connection.publish([outgoing("orders")]))[0]) is Blocked
 
 
-@pytest.mark.soak
 async def test_scripts_use_only_the_keys_that_they_declare(own_redis, client):
     with client.monitor() as monitor:
         async with member(own_redis, "other", ordered_by="key") as other, member(own_redis, dead_letter="dead") as one:

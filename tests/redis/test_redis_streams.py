@@ -103,7 +103,6 @@ async def test_a_renewal_resets_the_idle_time_and_counts_no_attempt(own_redis, c
         assert (pending["time_since_delivered"] < 600_000, pending["times_delivered"]) == (True, 1)
 
 
-@pytest.mark.soak
 async def test_a_handler_may_take_longer_than_the_lease(own_redis):
     async with member(own_redis, settings={"lease": 5}) as slow, member(own_redis) as other:
         await slow.send("orders", b"x")
@@ -138,7 +137,6 @@ app.run()
 """
 
 
-@pytest.mark.soak  # tests/guarantees has the promise
 async def test_a_message_that_kills_its_process_becomes_the_only_dead_letter(own_redis, client):
     handled = set()
     async with App(broker=broker_of(own_redis)).running() as app:
@@ -248,7 +246,6 @@ async def test_returned_entries_need_no_poll(own_redis):
         assert ids(await free.take(1)) == sent[1:]
 
 
-@pytest.mark.soak
 async def test_many_subscribers_share_a_few_connections(own_redis, client):
     app, names = App(broker=broker_of(own_redis, poll=600)), [f"orders{number}" for number in range(158)]
     handled, go_on = asyncio.Queue(), asyncio.Event()

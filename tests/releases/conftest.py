@@ -57,15 +57,15 @@ class Release:
         return done.stdout
 
 
-def in_the_soak(*values):
-    return pytest.param(*values, marks=pytest.mark.soak)
+def repetition(*values):
+    return pytest.param(*values, marks=pytest.mark.repetition)
 
 
 def cases_since(first, *values, default=NEWEST):
     """Return a case with `values` for this release and each later one. All but `default` are repetitions."""
     names = list(RELEASES)
     later = names[names.index(first) :]
-    return [pytest.param(name, *values) if name == default else in_the_soak(name, *values) for name in later]
+    return [pytest.param(name, *values) if name == default else repetition(name, *values) for name in later]
 
 
 @pytest.fixture(scope="session", params=cases_since(OLDEST))

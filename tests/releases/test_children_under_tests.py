@@ -4,6 +4,8 @@ import pytest
 
 from tests.django.projects import Project
 
+pytestmark = pytest.mark.slow
+
 HANDLERS = """
 import os
 import time
@@ -81,7 +83,7 @@ def project(tmp_path):
     return made
 
 
-@pytest.mark.soak_for(in_file=[True])  # the other kind of test database
+@pytest.mark.cases("repetition", in_file=[True])  # the other kind of test database
 @pytest.mark.parametrize("in_file", [False, True])
 def test_both_pass_today_and_leave_the_real_database_alone(project, in_file):
     if in_file:
@@ -90,7 +92,7 @@ def test_both_pass_today_and_leave_the_real_database_alone(project, in_file):
     assert not (project.path / "db.sqlite3").exists()
 
 
-@pytest.mark.soak  # releases do not change
+@pytest.mark.repetition  # releases do not change
 @pytest.mark.parametrize(("name", "case"), [("2c68d70f", "Killed"), ("d5b3f259", "InThread")])
 def test_each_passed_on_its_release(project, unpack, name, case):
     unpack(name).then("manage.py", "test", f"tests.{case}", cwd=project.path, DJANGO_SETTINGS_MODULE="settings")

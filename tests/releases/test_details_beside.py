@@ -16,7 +16,7 @@ from tests.unit.jobs.kit import Detailed
 from .conftest import HERE, only
 
 # In one worker, each release is unpacked and compiled once.
-pytestmark = pytest.mark.xdist_group("releases")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("releases")]
 
 
 def database_of(kind, request):
@@ -31,7 +31,7 @@ def database_of(kind, request):
     return f"{dsn}{'&' if '?' in dsn else '?'}auto_migrate=true", dsn, lambda: psycopg.connect(dsn)
 
 
-@pytest.mark.soak_for(kind="mysql")  # another database
+@pytest.mark.cases("repetition", kind="mysql")  # another database
 @only("2c68d70f")
 @pytest.mark.parametrize("kind", ["sqlite", "mysql", "postgres"])
 async def test_the_migration_is_needed_only_for_details_and_stops_nobody(release, kind, request):

@@ -17,6 +17,7 @@ from .conftest import ROOT, only, since
 
 # In one worker, each release is unpacked and compiled once.
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.filterwarnings("ignore::DeprecationWarning"),
     pytest.mark.usefixtures("parses_source"),
     pytest.mark.xdist_group("releases"),

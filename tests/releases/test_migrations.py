@@ -7,7 +7,7 @@ import pytest
 from .conftest import HERE, since
 
 # In one worker, each release is unpacked and compiled once.
-pytestmark = pytest.mark.xdist_group("releases")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("releases")]
 
 
 @since("2c68d70f")

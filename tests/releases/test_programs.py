@@ -12,7 +12,7 @@ from .conftest import HERE, OLD_PYTHON, OLDEST, RELEASES, only, since
 from .surface import breaks
 
 # In one worker, each release is unpacked and compiled once.
-pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("releases")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.xdist_group("releases")]
 
 # Their signatures do not show the old arguments. `test_old_names` calls them in the old way.
 ADAPTED = (":Publisher.bind:", ":health_of:", "streamfw_kafka:Topic:")

@@ -11,10 +11,10 @@ import pytest
 
 from tests.helpers import eventually_blocking
 
-from .conftest import HERE, in_the_soak, since
+from .conftest import HERE, repetition, since
 
 # In one worker, each release is unpacked and compiled once.
-pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("releases")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.xdist_group("releases")]
 
 
 class Deploy:
@@ -58,16 +58,16 @@ def url(kind, request, tmp_path):
 @since("2c68d70f", default="2c68d70f")  # later releases reserve, like today's code
 @pytest.mark.parametrize(
     ("kind", "order"),
-    [("sqlite", ""), in_the_soak("postgres", "key"), in_the_soak("postgres", ""), in_the_soak("mysql", "")],
+    [("sqlite", ""), repetition("postgres", "key"), repetition("postgres", ""), repetition("mysql", "")],
 )
 @pytest.mark.parametrize(
     ("first", "limits"),
     [
         ("old", "8"),
-        in_the_soak("new", "8 4"),
-        in_the_soak("old", "8 4"),
-        in_the_soak("old", "1"),
-        in_the_soak("new", "1"),
+        repetition("new", "8 4"),
+        repetition("old", "8 4"),
+        repetition("old", "1"),
+        repetition("new", "1"),
     ],
 )
 def test_an_old_and_a_new_process_keep_a_limit_together(release, url, order, first, limits, tmp_path):

@@ -10,14 +10,14 @@ from streamfw.jobs import Jobs
 from tests.helpers import eventually
 from tests.unit.jobs.kit import reaches, store_url
 
-from .conftest import HERE, in_the_soak, only
+from .conftest import HERE, only, repetition
 
 # In one worker, each release is unpacked and compiled once.
-pytestmark = pytest.mark.xdist_group("releases")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("releases")]
 
 
 @only("2c68d70f")
-@pytest.mark.parametrize("kind", ["sqlite", in_the_soak("mysql"), in_the_soak("postgres")])
+@pytest.mark.parametrize("kind", ["sqlite", repetition("mysql"), repetition("postgres")])
 async def test_it_ends_the_final_message_and_the_set_is_removed(release, kind, request, monkeypatch):
     @subscriber("pages")
     async def page(number: int) -> int:

@@ -10,10 +10,10 @@ import pytest
 from streamfw import App
 from streamfw.brokerkit.sql.migrations import Migrations
 
-from .conftest import HERE, ROOT, in_the_soak, since
+from .conftest import HERE, ROOT, repetition, since
 
 # In one worker, each release is unpacked and compiled once.
-pytestmark = pytest.mark.xdist_group("releases")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("releases")]
 
 
 class Sqlite:
@@ -38,7 +38,7 @@ def words(database):
     return {name: sorted(sql.replace(",", " ").split()) for name, sql in texts(database).items()}
 
 
-@pytest.fixture(params=["sqlite", in_the_soak("mysql")])
+@pytest.fixture(params=["sqlite", repetition("mysql")])
 def databases(request, tmp_path):
     """Two empty databases."""
     if request.param == "sqlite":

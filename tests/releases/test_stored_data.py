@@ -16,7 +16,7 @@ from tests.sqs.kit import Server, bodies
 from .conftest import HERE, OLDEST, cases_since, since
 
 # In one worker, each release is unpacked and compiled once.
-pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("releases")]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.xdist_group("releases")]
 # The kinds of brokers, each with the first release that stores its data in these tests.
 WITH_RETRIES = dict.fromkeys(["sqlite", "postgres", "mysql", "redis", "postgres-log"], "364d440")
 WITH_RETRIES |= dict.fromkeys(["nats", "redis-cluster"], "d2b1d6aa")
@@ -70,6 +70,7 @@ def test_attempts_order_and_delays(release, kind, url):
     assert got.index(["first", True]) < got.index(["second", False])
 
 
+@pytest.mark.postgres
 @since("364d440")
 def test_queues_of_sqs(release, database, tmp_path, monkeypatch):
     typed = {"n": {"DataType": "Number", "StringValue": "7"}}
@@ -94,6 +95,7 @@ def test_queues_of_sqs(release, database, tmp_path, monkeypatch):
         assert bodies(fifo.poll()) == ["second"]
 
 
+@pytest.mark.postgres
 @since("495befe")
 def test_the_tables_of_features_and_a_slot(release, database):
     name = f"released_{release.name}"  # it names the slot, and all databases of a server share the names of slots
@@ -101,6 +103,7 @@ def test_the_tables_of_features_and_a_slot(release, database):
     assert set(got) == {"new", "tracked", "unique", "fair", "outbox", "row 2"}
 
 
+@pytest.mark.postgres
 @since("d5b3f259")
 def test_a_gap_and_an_unfinished_change_of_shards(release, database):
     got = stored_and_opened(release, "slots", f"{database.dsn}&auto_migrate=true", database.dsn, database.database)
@@ -109,6 +112,7 @@ def test_a_gap_and_an_unfinished_change_of_shards(release, database):
         assert [version for id, version in got[2:] if id == row] == ["before", "after", "upgraded"]
 
 
+@pytest.mark.postgres
 @on_brokers({"kafka": "d2b1d6aa"})
 async def test_stored_leader_epochs_reveal_lost_records(release, kind, own_kafka, database):
     """During the upgrade, the server loses two records that the release has read. New records take their offsets."""
@@ -142,7 +146,7 @@ def in_the_store(release, program, url, *arguments):
     return json.loads(release.now(HERE / "storing_in_a_store.py", program, "open", url, *arguments, stdin=stored))
 
 
-@pytest.mark.soak_for(apart=True, kind=["postgres", "mysql"])  # the same records
+@pytest.mark.cases("repetition", apart=True, kind=["postgres", "mysql"])  # the same records
 @since("2c68d70f")
 @ON_EACH_STORE
 @pytest.mark.parametrize("apart", [False, True], ids=["as the broker", "beside the broker"])
@@ -162,8 +166,10 @@ def test_records_of_jobs_and_open_sets(release, kind, store, apart, tmp_path):
     }
 
 
-@pytest.mark.soak_for(case=["another app", "new address", "set aside"], kind="mysql")  # SQLite has every case
-@pytest.mark.soak_for(case=["another app", "new address", "set aside"], kind="postgres")
+@pytest.mark.cases(
+    "repetition", case=["another app", "new address", "set aside"], kind="mysql"
+)  # SQLite has every case
+@pytest.mark.cases("repetition", case=["another app", "new address", "set aside"], kind="postgres")
 @since("2c68d70f")
 @ON_EACH_STORE
 @pytest.mark.parametrize("case", ["same app", "another app", "new address", "set aside"])
@@ -177,7 +183,7 @@ def test_outbox_rows_that_are_plain_delayed_and_unique(release, kind, store, cas
     assert others == [[text, text[0]] for text in ("due", "kept", "later", "new", "window")]
 
 
-@pytest.mark.soak_for(kind=["postgres", "mysql"])  # other databases
+@pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # other databases
 @since("d5b3f259")
 @ON_EACH_STORE
 def test_held_outbox_rows(release, kind, store):
@@ -192,7 +198,7 @@ def test_paused_groups(release, kind, store):
     assert in_the_store(release, "pauses", store) == {"while paused": [], "resumed": ["other", "own"]}
 
 
-@pytest.mark.soak_for(sender="tracked", kind=["postgres", "mysql"])  # the same table
+@pytest.mark.cases("repetition", sender="tracked", kind=["postgres", "mysql"])  # the same table
 @since("d2b1d6aa")
 @ON_EACH_STORE
 @pytest.mark.parametrize("sender", ["outbox", "tracked"])
@@ -243,7 +249,7 @@ def project(kind, make_project):
     return made
 
 
-@pytest.mark.soak_for(kind=["postgres", "mysql"])  # other databases
+@pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # other databases
 @since("d2b1d6aa")
 @ON_EACH_STORE
 def test_schedules_and_unique_keys_of_tasks(release, kind, project):
@@ -260,7 +266,7 @@ def test_schedules_and_unique_keys_of_tasks(release, kind, project):
     assert call_in(project, release.now, "open_stored") == waiting_ids
 
 
-@pytest.mark.soak_for(kind=["postgres", "mysql"])  # other databases
+@pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # other databases
 @since("d2b1d6aa")
 @ON_EACH_STORE
 def test_a_task_waits_for_a_lock_that_the_release_holds(release, kind, project):

@@ -12,6 +12,8 @@ from tests.helpers import eventually_blocking
 
 from .conftest import only
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["make_project"]
 
 ENQUEUE = """
@@ -38,7 +40,7 @@ print(json.dumps([said(line) for line in %r]))
 
 
 @only("d5b3f259")
-@pytest.mark.soak_for(kind=["postgres", "mysql"])  # another database
+@pytest.mark.cases("repetition", kind=["postgres", "mysql"])  # another database
 @pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 def test_commands_name_the_tasks_of_both_releases(release, make_project, kind):
     project = make_project(kind)

@@ -18,6 +18,7 @@ from streamfw_postgres.embedded.steps import EmbeddedError, Steps, run
 
 __all__ = [
     "Service",
+    "ask_for",
     "fail",
     "free_port",
     "is_free",
@@ -29,12 +30,16 @@ __all__ = [
     "running",
 ]
 
+guards: list[Callable[[str], None]] = []  # see `ask_for`
 _reserved: list[int] = []  # file descriptors; see `_reserve`
 _noted: list[set[str]] = []  # see `noting_versions`
 
 
 class Service(ABC):
     """One server in `home`, started and stopped in steps; several processes may hold objects for the same `home`."""
+
+    marker: str
+    """The marker that a test needs to use this server."""
 
     def __init__(self, home: Path) -> None:
         self.home = home
@@ -133,9 +138,16 @@ def _nothing() -> Steps:
     yield 0.0
 
 
+def ask_for(marker: str) -> None:
+    """Fail if the running test lacks this server's marker. Outside pytest there is no guard."""
+    for guard in guards:
+        guard(marker)
+
+
 @contextmanager
 def running(service: AnyService) -> Iterator[AnyService]:
     """Use the server: started unless it runs, stopped and removed if nobody else uses it at the end."""
+    ask_for(service.marker)
     try:
         run(service.join())
         for versions in _noted:

@@ -107,6 +107,8 @@ _START = 150.0
 class Cluster(Service):
     """The nodes in `home`. `proxied` adds the listener for proxies."""
 
+    marker = "kafka"
+
     def __init__(
         self, kind: Kind, home: Path, *, proxied: bool = False, settings: Mapping[str, str] | None = None
     ) -> None:

@@ -29,6 +29,8 @@ ok = rabbit:start()
 class RabbitCluster(Service):
     """The cluster in `home`; several processes may hold objects for the same `home`."""
 
+    marker = "rabbit"
+
     def __init__(self, home: Path) -> None:
         super().__init__(home)
         self.nodes = [Node(home / f"node{number}") for number in range(1, _SIZE + 1)]

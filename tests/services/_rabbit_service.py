@@ -119,6 +119,8 @@ def external() -> Rabbit | None:
 class RabbitService(Service):
     """The node in `home`; several processes may hold objects for the same `home`."""
 
+    marker = "rabbit"
+
     def __init__(self, home: Path, *, settings: Mapping[str, str] | None = None, plugins: Sequence[str] = ()) -> None:
         super().__init__(home)
         self.node = Node(home / "node")

@@ -122,6 +122,8 @@ def _program() -> Path:
 
 
 class _Service(Service):
+    marker = "mysql"
+
     def __init__(self, home: Path, options: tuple[str, ...] = ()) -> None:
         super().__init__(home)
         self._options = options

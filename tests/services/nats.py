@@ -41,6 +41,8 @@ class Nats(Service):
     `settings` takes effect at the next `start` or `reload`.
     """
 
+    marker = "nats"
+
     def __init__(
         self, home: Path, *, users: Mapping[str, object] | None = None, tls: bool = False, **settings: object
     ) -> None:

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Literal
 
-from ._homes import fail, free_port
+from ._homes import ask_for, fail, free_port
 from .postgres import Postgres
 
 __all__ = ["pgbouncer"]
@@ -24,6 +24,7 @@ def pgbouncer(
     database: Postgres, mode: Literal["session", "transaction", "statement"], **settings: object
 ) -> Iterator[Postgres]:
     """The same database by way of a PgBouncer with this `pool_mode`. It is stopped at the end."""
+    ask_for("pgbouncer")
     program = shutil.which("pgbouncer", path="/usr/sbin:/usr/bin:/usr/local/bin:/opt/homebrew/bin")
     if program is None:
         fail("the tests need PgBouncer: apt-get install pgbouncer")

@@ -201,6 +201,7 @@ class _Service(Service):
         super().__init__(home)
         self._follows = follows
         self.kind = kind
+        self.marker = "postgres15" if kind is OLDEST else "postgres"
         self.settings = {**_SETTINGS, **({} if fsync else _WITHOUT_FSYNC), **(settings or {})}
         self._fsync = fsync
         self._is_shared = home.name == kind.name

@@ -34,6 +34,8 @@ class Redis(Service):
     TLS. With `sentinel monitor`, it is a sentinel. `TEST_REDIS_SERVER` names another program, such as
     ``valkey-server``."""
 
+    marker = "redis"
+
     def __init__(self, home: Path, **settings: object) -> None:
         super().__init__(home)
         self.port, self._settings = 0, settings

@@ -18,8 +18,9 @@ from tests.helpers import eventually
 from tests.services import postgres as services
 from tests.services.postgres import NEWEST, OLDEST, Databases, OwnPostgres, Postgres
 
+pytestmark = [pytest.mark.slow, pytest.mark.postgres]
+
 # The other tests use these servers all the time.
-pytestmark = pytest.mark.soak
 
 ROOT = Path(__file__).parents[2]
 
@@ -60,6 +61,7 @@ async def test_a_database_is_dropped_with_what_is_connected_to_it(databases: Dat
         await made.connect()
 
 
+@pytest.mark.postgres15
 def test_the_password_is_not_shown(postgres: Postgres, postgres15: Postgres) -> None:
     for each in (postgres, postgres15):
         assert each.password
@@ -67,6 +69,7 @@ def test_the_password_is_not_shown(postgres: Postgres, postgres15: Postgres) -> 
         assert each.password in each.dsn
 
 
+@pytest.mark.postgres15
 async def test_the_oldest_refuses_tcp_without_tls_and_is_not_trusted_without_its_ca(database15: Postgres) -> None:
     plain = f"postgresql://postgres:{database15.password}@localhost:{database15.port}/{database15.database}"
     with pytest.raises(asyncpg.InvalidAuthorizationSpecificationError, match="no encryption"):
@@ -167,6 +170,7 @@ async def test_a_port_that_somebody_took_meanwhile(
         assert await ask(server.over_tcp(), "select 1") == 1
 
 
+@pytest.mark.postgres15
 def test_programs_that_are_missing_fail_the_run(open_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TEST_POSTGRES15_PROGRAMS", str(open_directory))
     with (

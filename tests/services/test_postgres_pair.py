@@ -4,10 +4,12 @@ import pytest
 
 from tests.services.postgres_pair import BEFORE_UPGRADE, UpgradeRefused, pair
 
+pytestmark = pytest.mark.slow
+
 ROWS = "select array_agg(id order by id) from t"
 
 
-@pytest.mark.soak  # a test of the test servers, which the tests of failovers and upgrades use anyway
+@pytest.mark.postgres
 @pytest.mark.timeout(180)
 async def test_each_step():
     async with pair(BEFORE_UPGRADE) as servers:

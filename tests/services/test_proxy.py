@@ -203,6 +203,7 @@ async def test_a_server_that_is_gone_ends_the_connection(unused_tcp_port: int) -
         writer.close()
 
 
+@pytest.mark.postgres
 @pytest.mark.parametrize("way", ["tcp", "unix"])
 async def test_postgres_behind_it(database: Postgres, way: str) -> None:
     server = database.over_tcp() if way == "tcp" else database.over_socket()

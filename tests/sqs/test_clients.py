@@ -11,7 +11,7 @@ from tests.helpers import eventually_blocking
 from .kit import Queue, environment
 from .sdks import HERE, class_path, node_modules
 
-pytestmark = pytest.mark.xdist_group("sqs")
+pytestmark = [pytest.mark.slow, pytest.mark.postgres, pytest.mark.xdist_group("sqs")]
 
 
 def run(*command, **variables):
@@ -20,12 +20,13 @@ def run(*command, **variables):
     return done.stdout.strip()
 
 
-@pytest.mark.soak
+@pytest.mark.tools
 def test_javascript(server):
     assert run("node", HERE / "javascript/client.cjs", server.url, NODE_PATH=str(node_modules())) == "ok"
 
 
-@pytest.mark.soak
+@pytest.mark.long
+@pytest.mark.tools
 def test_java(server):
     assert run("java", "-ea", "-cp", class_path(HERE / "java/pom.xml"), HERE / "java/Client.java", server.url) == "ok"
 

@@ -9,6 +9,8 @@ from streamfw.features.sqs.contracts import Definition
 from streamfw.message import Outgoing
 from streamfw_postgres import Log, PostgresBroker
 
+pytestmark = [pytest.mark.slow, pytest.mark.postgres]
+
 
 def message(body):
     return [Outgoing(name="q", body=body, message_id=body.decode())]

@@ -13,7 +13,7 @@ from tests.helpers import eventually_blocking, worked_off
 
 from .kit import Server, entries
 
-pytestmark = pytest.mark.xdist_group("sqs")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("sqs")]
 
 
 class Traffic:
@@ -63,8 +63,9 @@ class Traffic:
                 self.deleted.update(done)
 
 
+@pytest.mark.postgres
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize(("rounds", "pause"), [(1, 0.1), pytest.param(20, 0.01, marks=pytest.mark.soak)])
+@pytest.mark.parametrize(("rounds", "pause"), [(1, 0.1), pytest.param(20, 0.01, marks=pytest.mark.repetition)])
 async def test_nothing_is_lost_doubled_or_reordered(own_durable_postgres, tmp_path, threads, rounds, pause):
     postgres, chance = own_durable_postgres, random.Random(rounds)
     arguments = tmp_path, "--broker", postgres.facts.dsn

@@ -14,6 +14,7 @@ from tests.helpers import eventually
 LARGE = "x" * 200_000
 
 
+@pytest.mark.postgres
 @pytest.mark.parametrize("in_attribute", [False, True])
 async def test_large_receives_wait_for_each_other(database, monkeypatch, in_attribute):
     monkeypatch.setattr(budget, "TOTAL", 500_000)

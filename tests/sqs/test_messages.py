@@ -10,7 +10,7 @@ from botocore.exceptions import BotoCoreError
 
 from .kit import bodies, client, entries, refused
 
-pytestmark = pytest.mark.xdist_group("sqs")
+pytestmark = [pytest.mark.slow, pytest.mark.postgres, pytest.mark.xdist_group("sqs")]
 INVALID = "InvalidParameterValue"
 
 
@@ -274,7 +274,7 @@ def test_a_client_that_has_gone_takes_no_message(server):
     assert [one["Attributes"]["ApproximateReceiveCount"] for one in queue.poll()] == ["1"]
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.timeout(1800)  # ten thousand requests
 async def test_too_many_messages_in_flight(server, store, threads):
     queue = server.queue()

@@ -21,7 +21,7 @@ from tests.helpers import eventually
 from .kit import Server
 from .test_redrive import ended
 
-pytestmark = pytest.mark.xdist_group("sqs")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("sqs")]
 STEP, RECEIVES = 1000, 2
 OPEN_TRANSACTIONS = """
 select count(*) from pg_stat_activity
@@ -219,10 +219,11 @@ def _all_of(queue):
     return found
 
 
-SOAK = [pytest.param(range(first, first + 8), 20, marks=pytest.mark.soak) for first in range(4, 100, 8)]
+REPETITIONS = [pytest.param(range(first, first + 8), 20, marks=pytest.mark.repetition) for first in range(4, 100, 8)]
 
 
-@pytest.mark.parametrize(("seeds", "rounds"), [(range(4), 6), *SOAK], ids=str)
+@pytest.mark.postgres
+@pytest.mark.parametrize(("seeds", "rounds"), [(range(4), 6), *REPETITIONS], ids=str)
 async def test_operators_lose_and_repeat_nothing(other, store, tmp_path, seeds, rounds):
     app = App(brokers={"default": store.dsn})
     with Server(tmp_path, "--broker", store.dsn) as server:

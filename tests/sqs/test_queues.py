@@ -9,7 +9,7 @@ from streamfw.features.sqs.endpoint import OPERATIONS
 
 from .kit import Server, bodies, refused
 
-pytestmark = pytest.mark.xdist_group("sqs")
+pytestmark = [pytest.mark.slow, pytest.mark.postgres, pytest.mark.xdist_group("sqs")]
 
 
 def test_every_operation_and_attribute_of_the_model_exists(server):
@@ -109,7 +109,6 @@ async def test_retention(server, store):
     assert bodies(queue.receive()) == ["new"]
 
 
-@pytest.mark.soak
 async def test_messages_age_while_nobody_sends_or_receives(database, tmp_path):
     """Also without a server, and behind more messages than one statement moves into the log."""
     dead, attributes = "arn:aws:sqs:us-east-1:000000000000:dead", {"MessageRetentionPeriod": 600}

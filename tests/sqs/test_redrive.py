@@ -9,7 +9,7 @@ from tests.helpers import eventually_blocking
 
 from .kit import Server, bodies, refused
 
-pytestmark = pytest.mark.xdist_group("sqs")
+pytestmark = [pytest.mark.slow, pytest.mark.postgres, pytest.mark.xdist_group("sqs")]
 
 
 def policy(dead, count=1):
@@ -128,7 +128,6 @@ def test_malformed_and_unknown_handles(server):
             server.sqs.cancel_message_move_task(TaskHandle=handle)
 
 
-@pytest.mark.soak
 def test_a_task_outlives_its_server(database, tmp_path):
     with Server(tmp_path, "--broker", database.dsn) as server:
         dead = server.queue(fifo=True)

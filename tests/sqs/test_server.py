@@ -16,9 +16,10 @@ from tests.helpers import eventually_blocking
 
 from .kit import SECRET, Server, bodies, client, environment, refused
 
-pytestmark = pytest.mark.xdist_group("sqs")
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("sqs")]
 
 
+@pytest.mark.postgres
 def test_signatures(server, monkeypatch):
     for code, options in (
         ("SignatureDoesNotMatch", {"secret": "wrong"}),
@@ -37,7 +38,7 @@ def test_signatures(server, monkeypatch):
         server.sqs.list_queues()
 
 
-@pytest.mark.soak_for(text="is not Postgres")
+@pytest.mark.cases("repetition", text="is not Postgres")
 @pytest.mark.parametrize(
     ("arguments", "variables", "text"),
     [
@@ -58,7 +59,6 @@ def test_refusals_at_the_start(tmp_path, arguments, variables, text):
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.soak
 def test_one_command_keeps_its_queues_and_answers_long_polls_at_its_end(tmp_path, threads):
     with Server(tmp_path, keys=False) as server:
         queue, empty = server.queue(), server.queue()
@@ -75,7 +75,7 @@ def test_one_command_keeps_its_queues_and_answers_long_polls_at_its_end(tmp_path
         assert f"https://127.0.0.1/sqs/111111111111/{queue.name}" in server.sqs.list_queues()["QueueUrls"]
 
 
-@pytest.mark.soak  # a rare fault, or a repetition with more processes
+@pytest.mark.postgres15
 def test_malformed_and_oversized_requests_on_postgres_15(database15, tmp_path):
     with (
         Server(tmp_path, "--broker", database15.dsn, keys=False) as server,
@@ -118,6 +118,7 @@ def test_malformed_and_oversized_requests_on_postgres_15(database15, tmp_path):
         queue.delete_queue()
 
 
+@pytest.mark.postgres
 def test_an_outage_of_the_database(own_postgres, tmp_path):
     with (
         Server(tmp_path, "--broker", own_postgres.facts.dsn) as server,

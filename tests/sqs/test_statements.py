@@ -2,11 +2,14 @@
 
 import asyncio
 
+import pytest
+
 from streamfw.features.sqs import managing, receiving, sending, shapes
 from streamfw.features.sqs.queues import Call, Options, Queues
 from streamfw_postgres import PostgresBroker
 
 
+@pytest.mark.postgres
 async def test_concurrent_requests_share_statements(database):
     async def cycle(number):
         await sending.send_message(call, shapes.Send("q", message_body=str(number)))

@@ -10,7 +10,7 @@ from tests.helpers import eventually
 
 from .kit import bodies
 
-pytestmark = pytest.mark.xdist_group("sqs")
+pytestmark = [pytest.mark.slow, pytest.mark.postgres, pytest.mark.xdist_group("sqs")]
 
 
 async def test_from_boto3_to_a_subscriber_and_back(server, store):
@@ -45,7 +45,6 @@ async def test_a_publisher_keeps_its_own_delay(server, store):
         assert (queue.receive(), queue.counts()) == ([], (0, 0, 2))
 
 
-@pytest.mark.soak
 async def test_another_group_loses_nothing_to_sqs_clients(other, store):
     seen = []
 

@@ -10,7 +10,7 @@ from streamfw.features.sqs.endpoint import LARGEST
 
 from .kit import KEY, SECRET, bodies, refused
 
-pytestmark = pytest.mark.xdist_group("sqs")
+pytestmark = [pytest.mark.slow, pytest.mark.postgres, pytest.mark.xdist_group("sqs")]
 
 
 @pytest.fixture

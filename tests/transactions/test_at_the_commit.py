@@ -45,7 +45,7 @@ def noting(errors, outcome=Drop):
     return lambda error: errors.append(error) or outcome()
 
 
-@pytest.mark.soak_for(site="postgres")
+@pytest.mark.cases("repetition", site="postgres")
 @pytest.mark.parametrize(
     ("site", "kind", "options", "broker"),
     [
@@ -153,7 +153,7 @@ async def test_hooks_have_the_context_of_their_message(site, kind):
 
 
 @pytest.mark.parametrize("site", ["sqlite", "mysql", "postgres"], indirect=True)
-@pytest.mark.parametrize("kind", ["django", "session", pytest.param("async session", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("kind", ["django", "session", pytest.param("async session", marks=pytest.mark.repetition)])
 async def test_hooks_of_the_orm_run_only_after_a_commit(site, kind):
     hooks = []
 

@@ -77,7 +77,7 @@ async def test_a_slice(site, way, kind):
     await check(site, way, kind, 12)
 
 
-@pytest.mark.soak
+@pytest.mark.repetition
 @pytest.mark.parametrize(("site", "way", "kind"), CELLS, indirect=["site"])
 async def test_two_thousand(site, way, kind):
     await check(site, way, kind, 2000 // len(CELLS) + 1)

@@ -15,6 +15,8 @@ from tests.postgres.store.test_sessions import handler_of
 
 from .sites import Site
 
+pytestmark = pytest.mark.postgres
+
 BACKLOG = 4
 WAYS = {
     "lease": ("job", {}),
@@ -124,6 +126,7 @@ async def test_a_listener_that_begins_at_a_weaker_level_on_postgres_is_named(
     assert caplog.text.count("give the engine isolation_level='REPEATABLE READ'") == 1
 
 
+@pytest.mark.mysql
 @pytest.mark.parametrize("kind", ["async", "def"])
 async def test_handlers_on_mysql_see_what_others_commit_meanwhile(mysql, kind):
     site = Site("mysql", mysql)

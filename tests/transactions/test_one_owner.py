@@ -33,7 +33,7 @@ async def handled(site, kind, work, numbers, broker=None, **options):
         await site.handled(App(handler, broker=site.with_options(**broker or {}), components=components), numbers)
 
 
-@pytest.mark.soak_for(site="postgres")
+@pytest.mark.cases("repetition", site="postgres")
 @pytest.mark.parametrize(
     ("site", "kind", "middleware"),
     [
@@ -471,13 +471,14 @@ class Failover(Proxy):
         writer.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("site", "kind", "form"),
     [
         ("postgres", "raw", "lease"),
         ("mysql", "raw", "lease"),
         *(
-            pytest.param(site, kind, form, marks=pytest.mark.soak)
+            pytest.param(site, kind, form, marks=pytest.mark.repetition)
             for site in ("postgres", "mysql")
             for kind, form in (("raw", "rowlock"), ("async session", "lease"), ("session", "lease"))
         ),

@@ -51,9 +51,10 @@ async def assert_fails_twice(site, kind, in_store, limit, seconds, **options):
 
 
 def case(*values, quick=False):
-    return pytest.param(*values, marks=() if quick else pytest.mark.soak)
+    return pytest.param(*values, marks=() if quick else pytest.mark.repetition)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("site", ["postgres"], indirect=True)
 @pytest.mark.parametrize(
     ("kind", "in_store", "limit"),
@@ -120,7 +121,8 @@ def impatient(services_directory):
         yield server.facts, limit
 
 
-@pytest.mark.soak
+@pytest.mark.mysql
+@pytest.mark.repetition
 @pytest.mark.parametrize("in_store", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
 async def test_a_limit_of_a_mysql_server(impatient, kind, in_store):

@@ -11,8 +11,6 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 LOCKS = {"update": "lists/lock", "install": "dpkg/lock-frontend"}
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def apt(tmp_path):

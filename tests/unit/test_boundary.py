@@ -57,6 +57,7 @@ def test_importing_it_loads_few_modules() -> None:
     assert int(fresh(code)) < 250
 
 
+@pytest.mark.slow
 def test_the_core_imports_no_package_of_a_broker() -> None:
     for path in CORE:
         imported = set()
@@ -100,6 +101,7 @@ def test_everything_public_says_what_it_is(name: str) -> None:
         assert thing.__doc__, f"{name} has no docstring"
 
 
+@pytest.mark.slow
 def test_a_module_says_what_it_exports() -> None:
     """Each name in `__all__` is defined or imported at the top of its module."""
     for path in CORE:

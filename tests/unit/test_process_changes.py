@@ -102,6 +102,7 @@ def _imports(nodes: list[ast.AST]) -> Iterator[tuple[str, str]]:
             yield from ((alias.asname or alias.name, f"{node.module}.{alias.name}") for alias in node.names)
 
 
+@pytest.mark.slow
 def test_the_source_has_only_the_changes_on_the_page() -> None:
     files = [path.relative_to(ROOT).as_posix() for path in ROOT.glob("streamfw*/**/*.py")]
     found = {file: changes_in((ROOT / file).read_text()) for file in files if not OWNS_THE_PROCESS.search(file)}

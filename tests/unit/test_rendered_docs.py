@@ -27,6 +27,7 @@ from streamfw_sqlite.settings import Settings as SqliteSettings
 ROOT = Path(__file__).resolve().parents[2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("script", ["scripts/render_docs.py", "scripts/render_api.py"])
 def test_rendered_pages_are_up_to_date(script: str) -> None:
     done = subprocess.run([sys.executable, script, "--check"], cwd=ROOT, capture_output=True, text=True, timeout=280)
@@ -39,6 +40,7 @@ def test_every_page_is_in_the_navigation() -> None:
     assert {page.relative_to(ROOT / "docs").as_posix() for page in ROOT.glob("docs/**/*.md")} - listed == set()
 
 
+@pytest.mark.slow
 def test_the_site_builds_and_loads_nothing_from_elsewhere(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(tmp_path)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=280)

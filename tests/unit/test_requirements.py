@@ -38,6 +38,7 @@ def modules_of(requirements: list[str]) -> set[str]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("parses_source")
 def test_each_import_is_declared_or_the_users_own() -> None:
     imported = set()

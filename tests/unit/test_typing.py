@@ -34,7 +34,8 @@ def write_tutorial(folder: Path) -> list[Path]:
     return sorted(folder.glob("*.py"))
 
 
-@pytest.mark.soak  # `make lint` runs the same checkers
+@pytest.mark.tools
+@pytest.mark.repetition  # `make lint` runs the same checkers
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("checker", CHECKERS)
 def test_a_users_program(checker: str, tmp_path: Path) -> None:
@@ -57,7 +58,7 @@ async def test_the_program_runs() -> None:
         await asyncio.sleep(0)
 
 
-@pytest.mark.soak  # `make lint` runs the same checkers
+@pytest.mark.tools
 def test_the_checkers_see_what_is_wrong(tmp_path: Path) -> None:
     """They do check: a type that is not so is an error."""
     wrong = tmp_path / "wrong.py"

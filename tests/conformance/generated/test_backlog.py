@@ -28,7 +28,7 @@ SHAPES = {
 }
 CASES = [
     *(pytest.param(one, id=f"values{number}") for number, one in enumerate(EACH_VALUE)),
-    *(pytest.param(one, id=f"pairs{number}", marks=pytest.mark.soak) for number, one in enumerate(EACH_PAIR)),
+    *(pytest.param(one, id=f"pairs{number}", marks=pytest.mark.repetition) for number, one in enumerate(EACH_PAIR)),
 ]
 
 
@@ -144,7 +144,7 @@ async def test_each_attempt_runs_once_and_in_order(capabilities, shape):
 
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("capabilities", CASES)
-@pytest.mark.soak_for(shape=["one", "prefetch", "bytes", "limit"])
+@pytest.mark.cases("repetition", shape=["one", "prefetch", "bytes", "limit"])
 async def test_stops_in_the_middle_lose_nothing(capabilities, shape):
     for service, is_ordered in services(capabilities, shape):
         async with service.app().running() as app:

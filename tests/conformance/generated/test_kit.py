@@ -14,7 +14,7 @@ from .combinations import EACH_PAIR, EACH_VALUE
 
 CASES = [
     *(pytest.param(one, id=f"values{number}") for number, one in enumerate(EACH_VALUE)),
-    *(pytest.param(one, id=f"pairs{number}", marks=pytest.mark.soak) for number, one in enumerate(EACH_PAIR)),
+    *(pytest.param(one, id=f"pairs{number}", marks=pytest.mark.repetition) for number, one in enumerate(EACH_PAIR)),
 ]
 
 

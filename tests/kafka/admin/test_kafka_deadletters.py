@@ -86,7 +86,6 @@ async def dead(kafka: Kafka, partitions: int = 2) -> str:
 # ------------------------------------------------------------------ looking
 
 
-@pytest.mark.soak
 async def test_listing_takes_nothing_away(kafka: Kafka, on: KafkaConnection) -> None:
     name = await dead(kafka, 3)
     for stamp, (partition, body) in enumerate([(2, b"first"), (0, b"second"), (2, b"third"), (1, b"fourth")]):
@@ -154,7 +153,6 @@ async def test_those_that_stay_are_as_they_were(kafka: Kafka, on: KafkaConnectio
     assert await letters.list() == []
 
 
-@pytest.mark.soak
 async def test_many_letters_in_several_partitions(kafka: Kafka, on: KafkaConnection) -> None:
     name = await dead(kafka, 3)
     ids = await bury(on, name, *numbers(range(1300)))
@@ -164,7 +162,6 @@ async def test_many_letters_in_several_partitions(kafka: Kafka, on: KafkaConnect
     assert len(await read(kafka, f"{name}.dead")) == 650
 
 
-@pytest.mark.soak
 async def test_nothing_is_written_again_behind_what_goes(
     kafka: Kafka, on: KafkaConnection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -250,7 +247,6 @@ async def test_a_compacted_topic_loses_no_records(kafka: Kafka, on: KafkaConnect
     assert await read(kafka, name) == []
 
 
-@pytest.mark.soak
 async def test_letters_with_header_names_that_are_no_utf8_stay_as_they_were(
     kafka: Kafka, on: KafkaConnection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -271,7 +267,6 @@ async def test_letters_with_header_names_that_are_no_utf8_stay_as_they_were(
 # ------------------------------------------------------------------ putting back
 
 
-@pytest.mark.soak
 async def test_the_only_group_of_a_topic_gets_it_there(kafka: Kafka, on: KafkaConnection) -> None:
     name, group = await dead(kafka), new_name("group")
     async with member(kafka, name, group):
@@ -289,7 +284,7 @@ async def test_the_only_group_of_a_topic_gets_it_there(kafka: Kafka, on: KafkaCo
 
 
 @pytest.mark.parametrize(
-    "options", [{}, pytest.param({"ordered_by": "key", "transactional": True}, marks=pytest.mark.soak)]
+    "options", [{}, pytest.param({"ordered_by": "key", "transactional": True}, marks=pytest.mark.repetition)]
 )
 async def test_other_groups_pass_over_it(kafka: Kafka, on: KafkaConnection, options: dict[str, Any]) -> None:
     name, group, other = await dead(kafka), new_name("group"), new_name("other")
@@ -315,7 +310,6 @@ async def test_it_stays_if_its_group_is_gone_or_if_it_would_replace_a_record(kaf
             await (await on.dead_letters(f"{name}.dead")).requeue()
 
 
-@pytest.mark.soak
 async def test_other_programs_do_not_get_it(kafka: Kafka, on: KafkaConnection) -> None:
     """Their commits do not say that they pass over it: refused, with who else reads the topic, and what to do."""
     name, group, other = await dead(kafka), new_name("group"), new_name("other")
@@ -386,7 +380,6 @@ async def test_letters_of_one_group_only(kafka: Kafka, on: KafkaConnection) -> N
     assert [m.message_id for m in await letters.list()] == ids[:1]
 
 
-@pytest.mark.soak
 async def test_letters_that_are_written_again_keep_their_time(kafka: Kafka, on: KafkaConnection) -> None:
     name, group = await dead(kafka, 1), new_name("group")
     ids = await bury(on, name, *numbers(range(4)), group=group)
@@ -406,7 +399,6 @@ async def test_letters_that_are_written_again_keep_their_time(kafka: Kafka, on: 
     assert all(key != DEAD_SINCE for record in await read(kafka, name) for key, _ in record.headers)
 
 
-@pytest.mark.soak
 async def test_by_the_retry_topic_only_the_group_that_failed_gets_it(kafka: Kafka, on: KafkaConnection) -> None:
     name, other = await topic(kafka, 2), new_name("other")
     failing, seen, others = True, list[tuple[int, int, dict[str, str]]](), list[int]()
@@ -445,7 +437,6 @@ async def test_by_the_retry_topic_only_the_group_that_failed_gets_it(kafka: Kafk
         assert sorted(others) == [*range(6), 99]
 
 
-@pytest.mark.soak
 async def test_a_copy_that_a_crash_has_left_is_put_back_once(kafka: Kafka, on: KafkaConnection) -> None:
     name, group = await dead(kafka, 1), new_name("group")
     (one,) = await bury(on, name, b"1", group=group)
@@ -460,7 +451,6 @@ async def test_a_copy_that_a_crash_has_left_is_put_back_once(kafka: Kafka, on: K
     assert other
 
 
-@pytest.mark.soak
 async def test_what_is_no_dead_letter_stays(kafka: Kafka, on: KafkaConnection) -> None:
     name, group = await dead(kafka, 1), new_name("group")
     await fill(kafka, f"{name}.dead", [b"stray"])
@@ -503,7 +493,6 @@ async def test_withdrawing_a_group_tells_what_waited_for_it(kafka: Kafka, on: Ka
         assert len(await one.take(10)) == 10
 
 
-@pytest.mark.soak
 async def test_a_group_that_reads_is_not_withdrawn(kafka: Kafka, on: KafkaConnection) -> None:
     name, other, group = await filled(kafka, 10), await filled(kafka, 4), new_name("group")
     await on.seek_group(group, other, "latest")

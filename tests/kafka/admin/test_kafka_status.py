@@ -65,7 +65,6 @@ async def test_the_partitions_of_a_source(kafka: Kafka) -> None:
         assert source.health().detail == "2 partitions, lag 6"
 
 
-@pytest.mark.soak
 async def test_what_is_open_is_told_again_when_it_has_changed(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
     """The offset stands, and others see all the same how much has gathered behind it; an idle group tells nothing."""
     monkeypatch.setattr("streamfw_kafka.consume.commits.TELL", 0.2)
@@ -101,7 +100,6 @@ async def test_what_is_open_is_told_again_when_it_has_changed(kafka: Kafka, monk
         assert source.group.commits == commits
 
 
-@pytest.mark.soak
 async def test_what_waits_in_a_retry_topic_is_told_apart(kafka: Kafka) -> None:
     """From what nobody has read: in the process, and for others, with when the first of it may run."""
     name, group_name = await topic(kafka, 1), new_name("group")
@@ -135,7 +133,6 @@ async def test_what_waits_in_a_retry_topic_is_told_apart(kafka: Kafka) -> None:
         assert [part.due is not None for part in found.partitions] == [False, True]
 
 
-@pytest.mark.soak
 async def test_the_groups_of_a_topic(kafka: Kafka) -> None:
     name, one, two = await filled(kafka, 20, 2), new_name("one"), new_name("two")
     async with broker_of(kafka).connect() as opened, member(kafka, name, one) as reader:

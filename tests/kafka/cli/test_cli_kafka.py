@@ -33,7 +33,6 @@ def cells(line: str) -> list[str]:
 # ------------------------------------------------------------------ status
 
 
-@pytest.mark.soak
 async def test_status_shows_what_each_group_has_read_and_what_holds_it(kafka: Kafka, run: Run) -> None:
     name, group = await filled(kafka, 40, 1), new_name("group")
     go_on = asyncio.Event()
@@ -73,7 +72,6 @@ async def test_status_shows_what_each_group_has_read_and_what_holds_it(kafka: Ka
     assert cells(row) == [name, "0", "40", "40", "0", "0", "40"]
 
 
-@pytest.mark.soak
 async def test_status_of_all_groups_also_of_others(kafka: Kafka, run: Run) -> None:
     """What a foreign consumer writes beside its offsets means nothing to us; a topic that is gone has no end."""
     name, group = await filled(kafka, 4), new_name("foreign")
@@ -260,7 +258,6 @@ async def test_forget_takes_what_waits_in_retry_topics_along(kafka: Kafka, run: 
 # ------------------------------------------------------------------ dead letters
 
 
-@pytest.mark.soak
 async def test_dead_letters_by_the_command_line(kafka: Kafka, run: Run) -> None:
     name, group = await topic(kafka, 1), new_name("group")
     broken = True
@@ -300,7 +297,6 @@ async def test_dead_letters_by_the_command_line(kafka: Kafka, run: Run) -> None:
     assert code == 1 and f"topic '{name}.dea' does not exist; near it: '{dead}'" in error
 
 
-@pytest.mark.soak
 async def test_dead_letters_of_groups_that_share_a_topic(kafka: Kafka, run: Run) -> None:
     name, one, two = await topic(kafka, 1), new_name("one"), new_name("two")
     dead = await kafka.create_topic(f"{name}.dead", 1)

@@ -37,7 +37,7 @@ from tests.releases.conftest import OLD_PYTHON
 from tests.releases.conftest import release as release
 from tests.releases.conftest import unpack as unpack
 
-soak = pytest.mark.soak
+repetition = pytest.mark.repetition
 
 
 async def life(kafka, name, *arguments, until=None, python=sys.executable, **variables):
@@ -65,14 +65,14 @@ async def text_of(kafka, name):
 @pytest.mark.parametrize(
     ("form", "count", "deadly", "deliveries"),
     [
-        pytest.param("workers", 1000, [500], 3, marks=soak),
+        pytest.param("workers", 1000, [500], 3, marks=repetition),
         ("transactional", 20, [11], 3),
-        pytest.param("single", 1000, [0], 3, marks=soak),
-        pytest.param("ordered", 1000, [999], 3, marks=soak),
-        pytest.param("batch", 1000, [500], 4, marks=soak),
-        pytest.param("neighbour", 1000, [500], 3, marks=soak),
-        pytest.param("never alone", 20, [11], 8, marks=soak),
-        pytest.param("workers", 1000, [500, 502, 701], 6, marks=soak),
+        pytest.param("single", 1000, [0], 3, marks=repetition),
+        pytest.param("ordered", 1000, [999], 3, marks=repetition),
+        pytest.param("batch", 1000, [500], 4, marks=repetition),
+        pytest.param("neighbour", 1000, [500], 3, marks=repetition),
+        pytest.param("never alone", 20, [11], 8, marks=repetition),
+        pytest.param("workers", 1000, [500, 502, 701], 6, marks=repetition),
     ],
 )
 async def test_a_deadly_record_gives_one_dead_letter(kafka, form, count, deadly, deliveries):
@@ -92,7 +92,7 @@ async def test_a_deadly_record_gives_one_dead_letter(kafka, form, count, deadly,
         assert sorted(copies + deadly) == list(range(count))
 
 
-@soak
+@pytest.mark.repetition
 @pytest.mark.parametrize(("form", "count", "kind"), [("single", 40_000, b"ProcessDied"), ("exit", 20, b"SystemExit")])
 async def test_it_ends_in_a_large_backlog_and_with_sys_exit(kafka, form, count, kind):
     name, crashes = await filled(kafka, count, 4), 0
@@ -111,7 +111,6 @@ def clock(monkeypatch):
     return fake
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("form", ["plain", "transactional", "retry topic"])
 async def test_attempts_and_pauses_continue_after_a_restart_which_is_no_crash(kafka, clock, form):
     name, attempts = await filled(kafka, 1, 1), []
@@ -178,7 +177,6 @@ async def test_a_pause_outlasts_a_crash_and_holds_only_its_key(kafka):
     assert notes.by_offset[0][:2] == (1, 0) and notes.pause_left(0) > 400
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("window", [None, 300])
 async def test_a_waiting_key_is_passed_or_named(kafka, window):
     name, seen = await topic(kafka, 1), []
@@ -199,7 +197,6 @@ async def test_a_waiting_key_is_passed_or_named(kafka, window):
             assert not pumps_of(app)[0].health().ok and "open_limit" in pumps_of(app)[0].health().detail
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("ordered_by", [None, "key"])
 async def test_care_is_limited_and_passes_messages_that_wait(kafka, monkeypatch, ordered_by):
     monkeypatch.setattr(recovery, "STEPS", 20)

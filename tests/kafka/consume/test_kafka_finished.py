@@ -47,7 +47,6 @@ def test_a_pattern_reaches_over_wide_gaps() -> None:
     assert [mark.pattern(most) for most in (2, 5, 9991)] == [expected[:2], expected[:5], expected[:9991]]
 
 
-@pytest.mark.soak
 async def test_who_takes_over_handles_only_the_rest(kafka: Kafka) -> None:
     """One member holds offsets 0 and 50 and settles the others. The next is killed before it has read far: what the
     first has told must outlive it."""

@@ -65,7 +65,6 @@ async def test_unordered_messages_are_handled_at_the_same_time(kafka: Kafka) -> 
     assert sorted(running.done[None]) == list(range(100)) and running.together == 8
 
 
-@pytest.mark.soak
 async def test_messages_of_one_key_one_after_another(kafka: Kafka) -> None:
     """Those without a key are of no lane; an empty key is a key like another."""
     name, running = await topic(kafka, 2), Running()
@@ -85,7 +84,6 @@ async def test_messages_of_one_key_one_after_another(kafka: Kafka) -> None:
     assert running.most[None] > 1 and running.together > 4
 
 
-@pytest.mark.soak
 async def test_messages_of_one_partition_one_after_another(kafka: Kafka) -> None:
     name, running = await filled(kafka, 150, 3), Running()
 
@@ -120,7 +118,6 @@ async def test_a_partition_is_not_read_beyond_its_open_limit(kafka: Kafka) -> No
         assert offsets(await one.take(10)) == [(0, offset) for offset in range(at[0], at[0] + 10)]
 
 
-@pytest.mark.soak
 async def test_nor_too_far_beyond_a_message_that_never_ends(kafka: Kafka) -> None:
     """All but one are settled: the window bounds what a crash would repeat, and the position stays before it."""
     name, group = await filled(kafka, 2000, 1), new_name("group")
@@ -144,7 +141,6 @@ async def test_nor_too_far_beyond_a_message_that_never_ends(kafka: Kafka) -> Non
 # ------------------------------------------------------------------ back-pressure by bytes
 
 
-@pytest.mark.soak
 async def test_large_records_are_held_within_the_budget(kafka: Kafka) -> None:
     """64 of nearly 1 MB, in two partitions, with a budget of 4."""
     name = await topic(kafka, 2)
@@ -169,7 +165,6 @@ async def test_large_records_are_held_within_the_budget(kafka: Kafka) -> None:
     assert most <= 4 + 2 + 2  # the budget, what one getmany brought beyond it, and what is settled but not counted yet
 
 
-@pytest.mark.soak
 async def test_large_records_behind_small_ones_are_noticed(kafka: Kafka) -> None:
     """As long as all are small nobody measures them one by one."""
     name = await topic(kafka, 4)
@@ -201,7 +196,6 @@ async def test_a_record_larger_than_the_budget_comes_alone(kafka: Kafka) -> None
 # ------------------------------------------------------------------ fairness
 
 
-@pytest.mark.soak
 async def test_a_backlog_of_one_partition_does_not_starve_others(kafka: Kafka) -> None:
     """aiokafka empties what it has of one partition first: 8,000 messages before the next is looked at."""
     name = await topic(kafka, 4)
@@ -241,7 +235,6 @@ class Calls:
         monkeypatch.setattr(GroupConsumer, "commit_once", counted_commit)
 
 
-@pytest.mark.soak
 async def test_one_commit_for_many_partitions_and_none_when_nothing_moved(
     kafka: Kafka, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -54,7 +54,6 @@ def parts_of(one: Member) -> set[int]:
 # ------------------------------------------------------------------ sharing
 
 
-@pytest.mark.soak
 async def test_two_subscribers_of_an_app_in_one_group(kafka: Kafka) -> None:
     """They are members of the same group with different topics: each rebalance concerns both."""
     one, two = await filled(kafka, 60, 3), await filled(kafka, 40, 2)
@@ -84,7 +83,6 @@ async def test_two_subscribers_of_an_app_in_one_group(kafka: Kafka) -> None:
     assert seen == Counter([*(("first", n) for n in range(90)), *(("second", n) for n in range(60))])
 
 
-@pytest.mark.soak
 async def test_what_runs_when_partitions_return_counts(kafka: Kafka) -> None:
     """Longer than the drain: the partition comes back to the same member, and its settlement is taken."""
     name, group = await filled(kafka, 40, 4), new_name("group")
@@ -105,7 +103,6 @@ async def test_what_runs_when_partitions_return_counts(kafka: Kafka) -> None:
 # ------------------------------------------------------------------ leaving
 
 
-@pytest.mark.soak
 async def test_who_leaves_hands_over_at_once(kafka: Kafka) -> None:
     """Not after a session timeout, which is longer than this test may take."""
     name, group, broker = await filled(kafka, 20, 4), new_name("group"), broker_of(kafka, session_timeout=300.0)
@@ -115,7 +112,6 @@ async def test_who_leaves_hands_over_at_once(kafka: Kafka) -> None:
         await eventually(lambda: len(parts_of(one)) == 4)
 
 
-@pytest.mark.soak
 async def test_who_leaves_while_partitions_move_is_not_waited_for(kafka: Kafka) -> None:
     """Its join waits for a slow member, and the server reads nothing more on that connection. It leaves by another."""
     name, group = await filled(kafka, 20, 4), new_name("group")
@@ -139,7 +135,6 @@ async def test_who_leaves_while_partitions_move_is_not_waited_for(kafka: Kafka) 
             assert len((await asked.cluster.group(group)).members) == 1
 
 
-@pytest.mark.soak
 async def test_stopping_while_partitions_move_blocks_nobody(kafka: Kafka) -> None:
     """What is settled is flushed when the gate opens again, or not at all: the event loop goes on meanwhile."""
     name, group = await filled(kafka, 20, 4), new_name("group")
@@ -165,7 +160,7 @@ async def test_stopping_while_partitions_move_blocks_nobody(kafka: Kafka) -> Non
     assert await committed(kafka, name, group) == dict.fromkeys(range(4), 5)
 
 
-@pytest.mark.soak_for(away="killed")  # another form of the same
+@pytest.mark.cases("repetition", away="killed")  # another form of the same
 @pytest.mark.parametrize("away", ["frozen", "killed"])
 async def test_closing_is_bounded_while_the_server_is_away(own_kafka: OwnKafka, away: str) -> None:
     kafka = own_kafka.facts
@@ -196,7 +191,6 @@ async def static(kafka: Kafka, name: str | Topic, group: str, who: str, **option
         yield one
 
 
-@pytest.mark.soak
 async def test_a_static_member_that_restarts_moves_no_partition(kafka: Kafka) -> None:
     name, group = await filled(kafka, 40, 4), new_name("group")
     async with static(kafka, name, group, "one", session_timeout=60.0) as one, AsyncExitStack() as stack:

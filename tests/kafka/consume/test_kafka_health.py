@@ -110,7 +110,6 @@ def warnings_of(caplog: pytest.LogCaptureFixture, text: str) -> list[str]:
 # ------------------------------------------------------------------ no false alarms
 
 
-@pytest.mark.soak
 async def test_an_idle_source_is_healthy_and_asks_nothing(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[object] = []
     latest = Cluster.latest
@@ -131,7 +130,6 @@ async def test_an_idle_source_is_healthy_and_asks_nothing(kafka: Kafka, monkeypa
         assert asked == []
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("ends", ["open", "aborted"])
 async def test_a_transaction_at_the_end_is_no_lag(kafka: Kafka, ends: str) -> None:
     """Its records are not to be read (yet): the end is before them, or the position gets past them."""
@@ -163,7 +161,6 @@ async def test_what_waits_for_a_transaction_is_told(kafka: Kafka, monkeypatch: p
             await eventually(lambda: one.done == [0, 1, 2, 3, 4])
 
 
-@pytest.mark.soak
 async def test_messages_after_a_long_silence_are_no_stall(kafka: Kafka) -> None:
     """Nothing was read for long because nothing was there."""
     name = await topic(kafka, 1)
@@ -176,7 +173,6 @@ async def test_messages_after_a_long_silence_are_no_stall(kafka: Kafka) -> None:
         assert one.reopened == 0
 
 
-@pytest.mark.soak
 async def test_a_process_that_was_stopped_has_not_waited(kafka: Kafka) -> None:
     name = await filled(kafka, 4)
     async with running(kafka, name) as one:
@@ -191,7 +187,6 @@ async def test_a_process_that_was_stopped_has_not_waited(kafka: Kafka) -> None:
         await one.stays_healthy(0.2)
 
 
-@pytest.mark.soak
 async def test_slow_handlers_are_no_stall(kafka: Kafka) -> None:
     """No fetch waits: the subscriber has enough, and reads on when it has room."""
     name, go_on = await filled(kafka, 40, 1), asyncio.Event()
@@ -236,7 +231,6 @@ async def test_a_consumer_that_stops_in_silence_is_told_and_opened_again(kafka: 
         await one.healthy("2 partitions, lag 0")
 
 
-@pytest.mark.soak
 async def test_one_that_stands_at_the_same_offset_again_is_waited_for_longer(kafka: Kafka) -> None:
     """Or a position that cannot get to its end would have the source opened again for ever."""
     name = await filled(kafka, 1, 1)
@@ -303,7 +297,6 @@ async def test_a_rebalance_is_no_trouble_until_it_takes_too_long(kafka: Kafka) -
         await one.healthy("2 partitions, lag 0")
 
 
-@pytest.mark.soak
 async def test_a_rebalance_longer_than_the_poll_interval_ends_all_the_same(kafka: Kafka) -> None:
     """aiokafka does not join again before somebody calls getmany, and our fetch waits for the gate."""
     name = await filled(kafka, 4)
@@ -345,7 +338,6 @@ async def _well() -> bool:
     return True
 
 
-@pytest.mark.soak
 async def test_heartbeats_without_an_answer(kafka: Kafka) -> None:
     name = await filled(kafka, 4)
     async with running(kafka, name) as one:
@@ -411,7 +403,6 @@ async def hang(source: KafkaSource) -> None:
     await eventually(lambda: not waiters)
 
 
-@pytest.mark.soak
 async def test_a_failure_is_heard_by_a_fetch_that_waits_for_a_rebalance(kafka: Kafka, long_polls) -> None:
     name = await filled(kafka, 4)
     async with running(kafka, name) as one:
@@ -450,7 +441,6 @@ async def test_a_stop_does_not_wait_for_a_rebalance(kafka: Kafka, long_polls) ->
 # ------------------------------------------------------------------ blocked
 
 
-@pytest.mark.soak
 async def test_one_message_that_never_ends_blocks_its_partition_and_is_named(
     kafka: Kafka, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -536,7 +526,6 @@ async def test_commits_that_are_not_accepted(kafka: Kafka) -> None:
         assert one.reopened == 0
 
 
-@pytest.mark.soak
 async def test_a_question_that_fails(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
     name = await filled(kafka, 4)
     latest = Cluster.latest
@@ -569,7 +558,6 @@ async def test_a_topic_that_was_deleted(kafka: Kafka) -> None:
         await one.unhealthy(f"there is no partition {name}-0")
 
 
-@pytest.mark.soak
 async def test_a_server_that_stands_still_and_goes_on(own_kafka: OwnKafka, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch, "ANSWER", 0.5)
     monkeypatch.setattr(watch, "ASK", 0.4)

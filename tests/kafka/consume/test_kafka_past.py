@@ -167,10 +167,17 @@ FEW += [("java", False, 3), ("java-transactional", False, 2)]
 FORMS = ("group", "unfinished", "partitions", "latest", "retry", "transactional", "shared")
 
 
+@pytest.mark.postgres
 @pytest.mark.timeout(280)
 @pytest.mark.parametrize(
     "kinds",
-    [FEW, *(pytest.param([(f, runs, n) for f in FORMS for n in (1, 2, 3)], marks=pytest.mark.soak) for runs in (0, 1))],
+    [
+        FEW,
+        *(
+            pytest.param([(f, runs, n) for f in FORMS for n in (1, 2, 3)], marks=pytest.mark.repetition)
+            for runs in (0, 1)
+        ),
+    ],
     ids=["few", "returning", "running"],
 )
 async def test_records_in_the_place_of_lost_ones_are_handled(own_kafka, store, monkeypatch, caplog, kinds):
@@ -233,7 +240,7 @@ async def read_by_all(kafka, store, name, count):
     return {reader: sorted(values)[:count] for reader, values in found.items()}
 
 
-@pytest.mark.soak
+@pytest.mark.postgres
 async def test_markers_that_the_cleaner_has_emptied_stop_no_reader(kafka, store):
     config = {"segment_ms": 100, "delete_retention_ms": 1, "min_cleanable_dirty_ratio": "0.0"}
     name = await topic(kafka, 1, cleanup_policy="compact", **config)
@@ -259,7 +266,7 @@ async def test_markers_that_the_cleaner_has_emptied_stop_no_reader(kafka, store)
     assert list((await read_by_all(kafka, store, name, 3)).values()) == [[1, 2, 3]] * 3
 
 
-@pytest.mark.soak
+@pytest.mark.postgres
 async def test_records_of_old_formats_are_read(own_kafka, store, caplog):
     kafka, data = own_kafka.facts, b""
     name = await filled(kafka, 2, 1)
@@ -276,7 +283,6 @@ async def test_records_of_old_formats_are_read(own_kafka, store, caplog):
     assert "cannot be read" not in caplog.text
 
 
-@pytest.mark.soak
 async def test_a_server_with_1024_bytes_keeps_attempts_and_finished_offsets(services_directory):
     draw = random.Random(1)
     waiting = {0, *draw.sample(range(9000), 3000)}
@@ -308,7 +314,7 @@ async def test_a_server_with_1024_bytes_keeps_attempts_and_finished_offsets(serv
         assert len(mirror.progress.digits) > 4000 and digits.startswith(mirror.progress.digits)
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.timeout(280)
 async def test_the_offsets_of_fixed_partitions_outlive_the_retention(services_directory):
     settings = {"offsets.retention.minutes": "1", "offsets.retention.check.interval.ms": "1000"}

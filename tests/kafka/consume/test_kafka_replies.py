@@ -11,7 +11,6 @@ from tests.kafka.kafka_cut import cut_everything
 from tests.kafka.kafka_kit import new_name
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("transactional", [False, True])
 async def test_processes_share_a_reply_topic(kafka, transactional):
     name, replies = await topic(kafka), await kafka.create_topic(new_name("streamfw.reply.shop"), 3)
@@ -30,7 +29,6 @@ async def test_processes_share_a_reply_topic(kafka, transactional):
         assert one.snapshot().brokers[0].late_replies == 0
 
 
-@pytest.mark.soak
 async def test_a_reply_survives_a_cut(kafka):
     name = await topic(kafka)
 

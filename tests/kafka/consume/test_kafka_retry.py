@@ -70,7 +70,6 @@ async def headers_of(kafka: Kafka, name: str) -> list[dict[str, bytes | None]]:
 # ------------------------------------------------------------------ in place
 
 
-@pytest.mark.soak
 async def test_a_short_pause_is_in_place_and_counted(kafka: Kafka) -> None:
     name, seen = await topic(kafka, 1), Seen()
 
@@ -108,7 +107,6 @@ async def test_what_waits_in_place_is_not_committed_past(kafka: Kafka) -> None:
 # ------------------------------------------------------------------ by the retry topic
 
 
-@pytest.mark.soak
 async def test_a_long_pause_goes_by_the_retry_topic(kafka: Kafka) -> None:
     """The original is settled at once; the message comes back not before its time, as it was, counted."""
     name, seen = await topic(kafka, 2), Seen()
@@ -137,7 +135,6 @@ async def test_a_long_pause_goes_by_the_retry_topic(kafka: Kafka) -> None:
     assert (headers[ATTEMPT], headers[ORIGIN_PARTITION], headers[ORIGIN_OFFSET]) == (b"2", b"1", b"0")
 
 
-@pytest.mark.soak
 async def test_a_pause_of_the_backoff_goes_there_as_well_and_survives_a_restart(kafka: Kafka) -> None:
     name, seen = await topic(kafka, 1), Seen()
 
@@ -157,7 +154,6 @@ async def test_a_pause_of_the_backoff_goes_there_as_well_and_survives_a_restart(
     assert letter[ORIGIN_ATTEMPT] == b"2"
 
 
-@pytest.mark.soak
 async def test_its_attempts_end_in_the_dead_letter_of_the_original(kafka: Kafka) -> None:
     name, seen = await topic(kafka, 2), Seen()
 
@@ -195,7 +191,6 @@ async def test_its_attempts_end_in_the_dead_letter_of_the_original(kafka: Kafka)
     }
 
 
-@pytest.mark.soak
 async def test_those_with_shorter_pauses_come_first(kafka: Kafka) -> None:
     name = await topic(kafka, 1)
     back: list[int] = []
@@ -213,7 +208,6 @@ async def test_those_with_shorter_pauses_come_first(kafka: Kafka) -> None:
     assert back == [4, 3, 2, 1, 0]
 
 
-@pytest.mark.soak
 async def test_a_retried_message_keeps_its_key_apart_though_others_may_pass(kafka: Kafka) -> None:
     """`overtaking`: later messages of the key go on, and when it comes back, it is one after another again."""
     name = await topic(kafka, 1)
@@ -241,7 +235,6 @@ async def test_a_retried_message_keeps_its_key_apart_though_others_may_pass(kafk
     assert len(order) == 104 and "first 2" in order
 
 
-@pytest.mark.soak
 async def test_elements_of_a_batch_go_there_singly(kafka: Kafka) -> None:
     name = await topic(kafka, 1)
     seen: list[tuple[bytes, int]] = []
@@ -320,7 +313,6 @@ async def test_one_long_pause_holds_up_no_short_ones_and_a_restart_repeats_none(
     assert 3000 < waits < 3600 and records[0][ATTEMPT] == b"2"
 
 
-@pytest.mark.soak
 async def test_more_long_pauses_than_there_is_room_for_hold_up_no_short_one(kafka: Kafka) -> None:
     name, again = await topic(kafka, 1), list[int]()
 
@@ -336,7 +328,6 @@ async def test_more_long_pauses_than_there_is_room_for_hold_up_no_short_one(kafk
     assert sorted(again) == list(range(200, 210))
 
 
-@pytest.mark.soak
 async def test_what_waits_is_bounded_by_bytes(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
     """It is in memory: what has no room stays in the retry topic, late but not lost."""
     name, bodies = await topic(kafka, 1), [bytes([number]) * 10_000 for number in range(40)]
@@ -404,7 +395,6 @@ async def test_strange_records_on_the_retry_topic_are_due_and_first(kafka: Kafka
 # ------------------------------------------------------------------ when it cannot be published
 
 
-@pytest.mark.soak
 async def test_a_retry_that_cannot_be_published_keeps_the_original(kafka: Kafka) -> None:
     """The retry topic is deleted while running: nothing is settled, health tells it, and it goes on with a new one."""
     name, seen = await topic(kafka, 1), Seen()
@@ -439,7 +429,6 @@ async def delete_topic(kafka: Kafka, name: str) -> None:
         await admin.close()
 
 
-@pytest.mark.soak
 async def test_a_retry_while_the_server_is_away_is_kept(own_kafka: OwnKafka) -> None:
     """It comes again when the server does, by the retry topic or as it was: nothing of the group is settled before."""
     kafka = own_kafka.facts
@@ -534,7 +523,6 @@ async def test_without_a_dead_letter_they_are_discarded(kafka: Kafka) -> None:
         assert pumps_of(app)[0].counters.dropped == 4
 
 
-@pytest.mark.soak
 async def test_a_dead_letter_that_cannot_be_published_keeps_the_original(kafka: Kafka) -> None:
     """Until it can."""
     name = await topic(kafka, 1)

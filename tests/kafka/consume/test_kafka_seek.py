@@ -74,7 +74,6 @@ async def test_back_to_the_beginning(kafka: Kafka) -> None:
     assert sorted(seen) == list(range(10))
 
 
-@pytest.mark.soak
 async def test_ahead_to_the_end_leaves_out_what_is_at_hand(kafka: Kafka) -> None:
     """Queued, read ahead by the client, and not read yet: nothing of it begins."""
     name = await filled(kafka, 2000)
@@ -98,7 +97,6 @@ async def test_ahead_to_the_end_leaves_out_what_is_at_hand(kafka: Kafka) -> None
     assert len(seen) == 2
 
 
-@pytest.mark.soak
 async def test_to_a_time(kafka: Kafka) -> None:
     name = await topic(kafka, 1)
     for number in range(6):
@@ -111,7 +109,6 @@ async def test_to_a_time(kafka: Kafka) -> None:
     assert seen == [0, 1, 2, 3, 4, 5, 4, 5]
 
 
-@pytest.mark.soak
 async def test_by_offsets_and_the_others_stay(kafka: Kafka) -> None:
     name, group = await filled(kafka, 10), new_name("group")
     async with member(kafka, name, group) as one:
@@ -166,7 +163,6 @@ async def test_explicit_partitions_are_seeked(kafka: Kafka) -> None:
     assert await committed(kafka, name, group) == {1: 4}
 
 
-@pytest.mark.soak
 async def test_what_waits_in_a_retry_topic_stays(kafka: Kafka) -> None:
     name = await topic(kafka, 1)
     seen: list[tuple[int, int]] = []
@@ -252,7 +248,6 @@ async def test_one_while_another_is_under_way_is_an_error(kafka: Kafka, monkeypa
 # ------------------------------------------------------------------ in a group
 
 
-@pytest.mark.soak
 async def test_a_process_moves_its_own_partitions_only(kafka: Kafka) -> None:
     name, group = await filled(kafka, 20, 4), new_name("group")
     async with member(kafka, name, group) as one, member(kafka, name, group) as two:
@@ -276,7 +271,6 @@ def parts_of(one: Any) -> set[int]:
     return {tp.partition for tp in group.parts} if group.gate else set()
 
 
-@pytest.mark.soak
 async def test_while_partitions_move_it_is_unavailable_and_nothing_moves(kafka: Kafka) -> None:
     """A handler runs, so the rebalance waits for it, and a seek that comes then does not."""
     name = await filled(kafka, 10)
@@ -307,7 +301,6 @@ async def enter(context: Any) -> Any:
     return context
 
 
-@pytest.mark.soak
 async def test_a_rebalance_that_begins_in_a_seek_leaves_all_as_it_was(kafka: Kafka) -> None:
     """It waits for a handler, which ends only when the partitions are moving already."""
     name = await filled(kafka, 10, 1)
@@ -341,7 +334,6 @@ async def all_committed_by(app: App, other: Any, end: int) -> None:
         await eventually(lambda: pumps_of(app)[0].counters.acked == end)
 
 
-@pytest.mark.soak
 async def test_a_rebalance_waits_for_a_seek_that_is_being_committed(
     kafka: Kafka, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,7 +11,7 @@ from tests.helpers import eventually
 from tests.kafka.kafka_apps import QUICK, app_of, fill, filled, numbers, source_of, topic
 
 
-@pytest.mark.soak
+@pytest.mark.repetition
 @pytest.mark.parametrize("replaced", [True, False])
 async def test_a_member_ends_its_handlers_before_its_session(own_kafka, replaced):
     kafka, steps = own_kafka.facts, []
@@ -44,7 +44,6 @@ async def test_a_member_ends_its_handlers_before_its_session(own_kafka, replaced
     assert steps[:8] == [(step, number) for number in (0, 0, 1, 2) for step in ("begin", "end")]
 
 
-@pytest.mark.soak
 async def test_a_member_whose_session_ends_while_it_takes_over_begins_nothing(kafka, monkeypatch):
     name, handled, slow = await topic(kafka, 1), [], []
     await fill(kafka, name, numbers(range(3)))

@@ -40,7 +40,6 @@ async def read_from(kafka: Kafka, name: str, start: Position, count: int) -> lis
 # ------------------------------------------------------------------ earliest, a time, offsets
 
 
-@pytest.mark.soak
 async def test_earliest_is_the_first_that_is_kept(kafka: Kafka) -> None:
     name = await filled(kafka, 10)
     async with desk(kafka.url) as asked:
@@ -48,7 +47,6 @@ async def test_earliest_is_the_first_that_is_kept(kafka: Kafka) -> None:
     assert await read_from(kafka, name, "earliest", 8) == [(0, 2), (0, 3), (0, 4), *((1, at) for at in range(5))]
 
 
-@pytest.mark.soak
 async def test_a_time_is_the_first_published_at_it_or_later(kafka: Kafka) -> None:
     name = await topic(kafka)
     noon = datetime(2026, 3, 1, 12, tzinfo=UTC)
@@ -121,7 +119,6 @@ async def test_what_is_published_while_it_joins_is_not_lost_with_latest(
         assert [d.body for d in await one.take(1)] == [b"while joining"]
 
 
-@pytest.mark.soak
 async def test_a_restart_before_anything_was_handled_does_not_jump(kafka: Kafka) -> None:
     """Where a group begins is committed, so that the next process begins there as well."""
     name, group = await filled(kafka, 10), new_name("group")
@@ -143,7 +140,6 @@ async def test_where_it_begins_is_committed_at_once(kafka: Kafka) -> None:
         await eventually(begun)
 
 
-@pytest.mark.soak
 async def test_reopening_does_not_jump_either(kafka: Kafka) -> None:
     """Killed before its first commit: the ends are those of the first opening."""
     name, group = await filled(kafka, 10), new_name("group")
@@ -155,7 +151,6 @@ async def test_reopening_does_not_jump_either(kafka: Kafka) -> None:
         assert [d.body for d in await one.take(1)] == [b"between"]
 
 
-@pytest.mark.soak
 async def test_two_processes_that_join_together_with_latest(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
     """One has committed where its partitions begin when the other looks where its own do: they are not new."""
     name, group = await filled(kafka, 10), new_name("group")
@@ -186,7 +181,6 @@ async def known(kafka: Kafka, name: str, group: str) -> bool:
 # ------------------------------------------------------------------ what is committed counts more
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(
     "start",
     ["earliest", "latest", datetime(2000, 1, 1, tzinfo=UTC), {0: 0, 1: 0}],
@@ -203,7 +197,6 @@ async def test_a_committed_position_counts_more(kafka: Kafka, start: Position) -
         await one.expect_nothing(0.3)
 
 
-@pytest.mark.soak
 async def test_a_partition_that_is_added_is_read_from_its_beginning_with_latest(kafka: Kafka) -> None:
     """Also where it was filled before anybody noticed it."""
     name, group = await filled(kafka, 10), new_name("group")
@@ -214,7 +207,6 @@ async def test_a_partition_that_is_added_is_read_from_its_beginning_with_latest(
         assert offsets(await one.take(2)) == [(3, 0), (3, 1)]
 
 
-@pytest.mark.soak
 async def test_and_where_it_was_added_while_nobody_read(kafka: Kafka) -> None:
     name, group = await filled(kafka, 10), new_name("group")
     async with member(kafka, Topic(name, start="latest"), group):
@@ -241,7 +233,6 @@ async def add_partitions(kafka: Kafka, name: str, count: int) -> None:
         await eventually(there)
 
 
-@pytest.mark.soak
 async def test_a_retry_topic_is_read_from_its_beginning(kafka: Kafka) -> None:
     """Wherever its topic begins: what is in it was the group's already."""
     name = await filled(kafka, 10)
@@ -254,7 +245,6 @@ async def test_a_retry_topic_is_read_from_its_beginning(kafka: Kafka) -> None:
             await one.expect_nothing(0.2)
 
 
-@pytest.mark.soak
 async def test_an_app_begins_where_its_topic_says(kafka: Kafka) -> None:
     name = await filled(kafka, 10)
     seen: list[int] = []

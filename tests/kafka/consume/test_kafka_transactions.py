@@ -69,7 +69,6 @@ async def filled(kafka: Kafka, topic: str, count: int) -> None:
         )
 
 
-@pytest.mark.soak
 async def test_every_way_to_publish_is_in_the_transaction(kafka: Kafka) -> None:
     orders, *outs = names = [new_name(what) for what in ("orders", "returned", "injected", "raw", "app")]
     for name in names:
@@ -98,7 +97,6 @@ async def test_every_way_to_publish_is_in_the_transaction(kafka: Kafka) -> None:
     assert len(await read(kafka, outs[1], isolation="read_uncommitted")) == 12 + 4  # the others were aborted
 
 
-@pytest.mark.soak
 async def test_a_batch_is_one_transaction_of_one_partition(kafka: Kafka) -> None:
     orders, receipts = new_name("orders"), new_name("receipts")
     await kafka.create_topic(orders, partitions=2)
@@ -122,7 +120,6 @@ async def test_a_batch_is_one_transaction_of_one_partition(kafka: Kafka) -> None
     assert max(map(len, batches)) > 5
 
 
-@pytest.mark.soak
 async def test_a_dead_letter_before_a_message_is_not_committed_past(kafka: Kafka) -> None:
     """The dead letter of offset 0 is on its way while offset 1 is handled: its commit waits."""
     orders, receipts = new_name("orders"), new_name("receipts")
@@ -231,7 +228,6 @@ async def test_what_a_transaction_refuses_is_said_for_each_message(kafka: Kafka)
     assert [type(answer) for answer in answers] == [TooLarge, Unroutable]
 
 
-@pytest.mark.soak
 async def test_a_record_that_the_server_refuses_spoils_no_later_transaction(kafka: Kafka) -> None:
     """It leaves a gap in the numbers of its producer."""
     orders, receipts = new_name("orders"), new_name("receipts")
@@ -311,7 +307,6 @@ async def test_an_owner_of_before_whose_id_had_dashes_is_fenced(kafka: Kafka) ->
     await former.stop()
 
 
-@pytest.mark.soak
 async def test_who_publishes_after_the_end_is_refused(kafka: Kafka) -> None:
     orders, receipts = new_name("orders"), new_name("receipts")
     await kafka.create_topic(orders, partitions=2)
@@ -337,7 +332,6 @@ async def test_who_publishes_after_the_end_is_refused(kafka: Kafka) -> None:
     assert await seen(kafka, receipts) == []
 
 
-@pytest.mark.soak
 async def test_two_members_hand_partitions_over_between_transactions(kafka: Kafka) -> None:
     orders, receipts = new_name("orders"), new_name("receipts")
     await kafka.create_topic(orders, partitions=2)
@@ -443,7 +437,6 @@ async def test_a_source_without_transactions_refuses_one(kafka: Kafka) -> None:
     assert list(broker.mistakes(Subscription("orders", source=topic, transactional=True)))
 
 
-@pytest.mark.soak
 async def test_no_commit_beside_a_transaction_undoes_it(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
     """Of both the server keeps what it got last, and it gets a transaction's offsets before the transaction ends. In a
     topic that was written in transactions there is always something to commit: the markers that were read past."""
@@ -495,7 +488,6 @@ async def test_no_commit_beside_a_transaction_undoes_it(kafka: Kafka, monkeypatc
     assert await seen(kafka, receipts) == [0, 1]
 
 
-@pytest.mark.soak
 async def test_a_live_test_sees_what_a_transaction_published(kafka: Kafka) -> None:
     orders, receipts, audit = names = [new_name(what) for what in ("orders", "receipts", "audit")]
     for name in (*names, f"{orders}.dead"):
@@ -519,7 +511,6 @@ async def test_a_live_test_sees_what_a_transaction_published(kafka: Kafka) -> No
         assert [one.value for one in tb.published(audit, Order)] == [Order(1)]  # what was rolled back nobody saw
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("rule", [DeadLetter, Retry(after=0.01)], ids=["at once", "retried"])
 async def test_a_batch_commits_behind_a_message_that_cannot_be_decoded(kafka, rule):
     orders, handled = new_name("orders"), []

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from streamfw import DeadLetter, Message, Retry, subscriber
 from streamfw.message import ERROR, LEFT_OUT
 from streamfw_kafka import Topic
@@ -11,8 +9,6 @@ from tests.helpers import eventually
 from tests.kafka.kafka_apps import GROUP, all_committed, app_of, fill, topic
 from tests.kafka.kafka_kit import read
 from tests.services.kafka import Kafka
-
-pytestmark = pytest.mark.soak
 
 LIMIT = 4000
 

@@ -56,7 +56,6 @@ def as_list(tp: TopicPartition, records: Any) -> list[Any]:
     return list(records)
 
 
-@pytest.mark.soak
 @given(
     steps=st.lists(
         st.tuples(

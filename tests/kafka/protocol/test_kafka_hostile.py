@@ -33,7 +33,6 @@ def run(kafka: Kafka, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Run:
 # -- dead letters
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("verb", ["list", "show"])
 def test_letters_that_were_written_to_break_the_terminal(kafka: Kafka, run: Run, verb: str) -> None:
     """Ids and names of headers are somebody else's as well: escapes, what is no text, times that no calendar has."""
@@ -56,7 +55,6 @@ def test_letters_that_were_written_to_break_the_terminal(kafka: Kafka, run: Run,
     out.encode()  # nothing is left that is no text
 
 
-@pytest.mark.soak
 async def test_letters_beyond_our_own_limits_are_put_back_and_make_room_for_others(kafka: Kafka) -> None:
     """Kafka took them once, from whoever wrote them: they must not hold up all the others."""
     name = await topic(kafka, 1)
@@ -141,7 +139,6 @@ async def test_a_codec_that_is_not_installed_is_told_as_that(
         await eventually(lambda: handled)
 
 
-@pytest.mark.soak
 async def test_a_damaged_record_stops_its_partition_alone_and_a_seek_steps_over_it(
     own_kafka: OwnKafka, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -176,7 +173,6 @@ async def test_a_damaged_record_stops_its_partition_alone_and_a_seek_steps_over_
     assert sorted(handled) == [*range(20), *range(21, 30), *range(100, 2000)]
 
 
-@pytest.mark.soak
 async def test_damage_that_was_on_the_way_is_read_again(kafka: Kafka, monkeypatch: pytest.MonkeyPatch) -> None:
     name = await filled(kafka, 3000)
     batches = buffers.readable_batches

@@ -42,7 +42,7 @@ async def set_password(kafka, user, password):
     await eventually(accepted)
 
 
-@pytest.mark.soak_for(mechanism=["SCRAM-SHA-512", "OAUTHBEARER"])
+@pytest.mark.cases("repetition", mechanism=["SCRAM-SHA-512", "OAUTHBEARER"])
 @pytest.mark.parametrize("mechanism", ["PLAIN", "SCRAM-SHA-512", "OAUTHBEARER"])
 async def test_a_connection_outlives_its_session(kafka, mechanism, caplog):
     caplog.set_level(logging.DEBUG, "aiokafka")
@@ -87,8 +87,8 @@ async def test_a_failing_function_is_named(kafka):
             pass
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("count", [40, pytest.param(200, marks=pytest.mark.soak)])
+@pytest.mark.repetition
+@pytest.mark.parametrize("count", [40, pytest.param(200, marks=pytest.mark.repetition)])
 @pytest.mark.parametrize("renews", [True, False])
 async def test_expiring_sessions_make_no_dead_letters(kafka, monkeypatch, renews, count):
     if not renews:  # then the server closes the connections
@@ -151,7 +151,6 @@ async def test_an_app_waits_for_the_new_password(kafka, tmp_path, transactional)
     assert await read(kafka, f"{name}.dead") == []
 
 
-@pytest.mark.soak
 async def test_a_publisher_waits_for_good_tls_files(kafka, tmp_path):
     name, ca = await topic(kafka), tmp_path / "trusted.crt"
     ca.write_bytes(kafka.ca.read_bytes())

@@ -2,7 +2,6 @@
 
 import logging
 
-import pytest
 from aiokafka.client import AIOKafkaClient
 
 from streamfw import subscriber
@@ -12,7 +11,6 @@ from tests.helpers import eventually
 from tests.kafka.kafka_apps import all_committed, app_of, fill, filled, numbers, source_of
 
 
-@pytest.mark.soak
 async def test_an_outage_takes_a_few_lines(kafka, monkeypatch, caplog):
     caplog.set_level(logging.INFO, "streamfw.kafka")
     name, seen, refused = await filled(kafka, 1, 1), [], []

@@ -68,7 +68,6 @@ HEADERS: list[tuple[str, bytes | None]] = [
 ]
 
 
-@pytest.mark.soak
 async def test_headers_survive_both_ways(kafka: Kafka) -> None:
     """Nulls, repeated names, their order, values that are not UTF-8, empty ones."""
     name = await topic(kafka, 1)
@@ -103,7 +102,6 @@ async def test_a_name_of_a_header_that_is_no_utf8_stops_nobody(kafka: Kafka, mon
     assert found.headers.raw(strange) == b"x"
 
 
-@pytest.mark.soak
 async def test_what_a_message_says_of_itself_travels(kafka: Kafka) -> None:
     name = await topic(kafka, 1)
     async with app_of(kafka).running() as app:
@@ -122,7 +120,6 @@ async def test_a_foreign_record_has_an_id_made_of_its_place(kafka: Kafka) -> Non
     assert [message.message_id for message in await handled(kafka, name, 2)] == [f"{name}-1-0", f"{name}-1-1"]
 
 
-@pytest.mark.soak
 async def test_a_key_that_is_no_utf8_is_kept(kafka: Kafka) -> None:
     """As text with escapes; a dead letter has the bytes it was."""
     name, key = await topic(kafka, 1), b"\xff\x80key"
@@ -140,7 +137,6 @@ async def test_a_key_that_is_no_utf8_is_kept(kafka: Kafka) -> None:
     assert [letter.key for letter, _ in await letters(kafka, name)] == [key]
 
 
-@pytest.mark.soak
 async def test_no_key_and_an_empty_key_are_different(kafka: Kafka) -> None:
     name = await topic(kafka, 1)
     await fill(kafka, name, [b"1"], key=None)
@@ -208,7 +204,6 @@ async def test_a_tombstone_is_none_in_a_batch_as_well(kafka: Kafka) -> None:
     assert seen == [Order(1), None]
 
 
-@pytest.mark.soak
 async def test_a_tombstone_is_itself_in_a_message_and_no_bytes_to_who_takes_bytes(kafka: Kafka) -> None:
     name = await topic(kafka, 1)
     seen: list[bytes | None] = []
@@ -281,7 +276,6 @@ async def test_a_poison_record_goes_aside_as_it_was(kafka: Kafka) -> None:
     assert headers[ERROR_TYPE] == b"DecodeError" and b"cannot be decoded" in (headers[ERROR] or b"")
 
 
-@pytest.mark.soak
 async def test_a_poison_record_larger_than_what_we_publish_goes_aside_as_well(kafka: Kafka) -> None:
     """`max_body` limits what handlers publish: not what the server has taken from others."""
     name, poison = await topic(kafka, 1), bytes(1_040_000)
@@ -295,7 +289,6 @@ async def test_a_poison_record_larger_than_what_we_publish_goes_aside_as_well(ka
     assert [letter.value for letter, _ in await letters(kafka, name)] == [poison]
 
 
-@pytest.mark.soak
 async def test_a_batch_that_is_broken_loses_nothing_of_others(kafka: Kafka) -> None:
     """aiokafka raises, and forgets what it had taken of other partitions in the same call, but not that it had: its
     position is past them, and must not be committed."""

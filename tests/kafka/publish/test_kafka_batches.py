@@ -7,7 +7,6 @@ from collections import defaultdict
 from typing import Any
 
 import msgspec
-import pytest
 
 from streamfw import Backoff, Batch, DeadLetter, Drop, Message, PartialFailure, Retry, subscriber
 from streamfw.message import ERROR_TYPE, ORIGIN_ATTEMPT, ORIGIN_OFFSET
@@ -15,8 +14,6 @@ from streamfw_kafka import Topic
 from tests.kafka.kafka_apps import all_committed, app_of, fill, filled, numbers, topic
 from tests.kafka.kafka_kit import read
 from tests.services.kafka import Kafka
-
-pytestmark = pytest.mark.soak
 
 
 def partitions_of(batch: list[Message]) -> set[int]:
@@ -127,7 +124,6 @@ class Step(msgspec.Struct):
     number: int
 
 
-@pytest.mark.soak
 async def test_a_failed_element_holds_later_ones_of_its_key(kafka: Kafka) -> None:
     """Over all its batches; other keys go on."""
     name, keys, count = await topic(kafka, 2), [f"key-{number}" for number in range(8)], 60

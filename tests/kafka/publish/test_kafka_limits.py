@@ -121,7 +121,6 @@ async def test_no_request_exceeds_max_request(kafka, monkeypatch, transactional)
     assert 900_000 < max(sizes) <= EVENT_HUBS
 
 
-@pytest.mark.soak
 async def test_a_server_with_small_requests(services_directory, monkeypatch):
     with own(ONE, services_directory, settings={"socket.request.max.bytes": str(EVENT_HUBS)}) as server:
         for transactional in (False, True):
@@ -146,7 +145,6 @@ async def test_an_idle_connection_is_closed_and_replaced(kafka):
         assert await it.publish(name, b"2") == ()
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("transactional", [False, True])
 @pytest.mark.parametrize(("ours", "theirs"), [("crc32", {}), ("murmur2", {"partitioner": "murmur2"})])
 async def test_keys_have_the_partitions_of_librdkafka(kafka, ours, theirs, transactional):

@@ -161,7 +161,6 @@ async def test_compression(kafka: Kafka, topic: str, codec: str) -> None:
     assert bodies(await read(kafka, topic))[:-1] == text
 
 
-@pytest.mark.soak
 async def test_compression_is_what_java_reads_and_writes(kafka: Kafka) -> None:
     """All codecs of ours in one topic for the Java consumer; and each of Java's read back."""
     topic = await kafka.create_topic(new_name(), partitions=1)
@@ -383,7 +382,6 @@ async def test_a_name_that_no_topic_can_have_is_rejected(it: Desk, topic: str, n
     assert "a name is 1 to 249 letters, digits, '.', '_' and '-'" in str(answers[0])
 
 
-@pytest.mark.soak
 async def test_a_topic_that_does_not_exist_is_unroutable_with_those_near(kafka: Kafka, it: Desk) -> None:
     topic = await kafka.create_topic(new_name("orders"))
     wrong = topic.replace("orders", "ordrs")
@@ -403,7 +401,6 @@ async def eventually_stored(it: Desk, topic: str) -> bool:
     return await eventually(stored)
 
 
-@pytest.mark.soak
 async def test_a_missing_topic_is_not_asked_for_with_every_message(it: Desk, requests: list[str], monkeypatch) -> None:
     monkeypatch.setattr("streamfw_kafka.admin.cluster._KEPT_MISSING", 3600.0)  # however slow the machine is
     name = new_name()
@@ -452,7 +449,6 @@ async def test_what_the_server_finds_too_large_is_so_alone(kafka: Kafka, it: Des
     assert await it.publish(topic, b"goes on", key="k") == ()
 
 
-@pytest.mark.soak
 async def test_a_batch_beyond_the_topics_limit_is_stored_in_smaller_ones(
     kafka: Kafka, it: Desk, requests: list[str]
 ) -> None:
@@ -484,7 +480,6 @@ async def test_a_record_that_a_compacted_topic_refuses_is_rejected_alone(kafka: 
     assert await it.publish(topic, b"4", key="a") == ()
 
 
-@pytest.mark.soak
 async def test_a_server_with_rights_that_makes_topics_by_itself(services_directory: Path) -> None:
     """A user who lacks a right is rejected for that topic; and no topic is made by asking for it."""
     settings = {
@@ -602,7 +597,6 @@ async def test_what_is_sent_again_is_stored_once(
     assert bodies(await read(kafka, topic)) == texts
 
 
-@pytest.mark.soak
 async def test_a_connection_that_is_cut_is_made_again(
     kafka: Kafka, it: Desk, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -695,7 +689,6 @@ class Chaos:
         await asyncio.gather(*self._late, return_exceptions=True)
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(("seed", "patience"), [(1, 30.0), (2, 0.15)])
 async def test_whatever_breaks_the_answers_are_right(
     kafka: Kafka, monkeypatch: pytest.MonkeyPatch, seed: int, patience: float
@@ -744,7 +737,7 @@ async def test_a_server_that_is_away_is_unavailable() -> None:
         assert time.monotonic() - began < 25, "its own timeout, not the default"
 
 
-@pytest.mark.soak  # a rare fault, or a repetition with more processes
+@pytest.mark.long
 async def test_a_server_that_goes_and_comes(own_kafka: OwnKafka) -> None:
     """Away: surely not stored, and not stored after all when it is back. Silent: nobody knows. Order and sequence
     numbers go on; then the same while it publishes and asks all the time, with time enough."""
@@ -823,7 +816,7 @@ async def publish_through_restarts(own_kafka: OwnKafka) -> None:
     assert sum(map(len, by_name.values())) == len(stored)
 
 
-@pytest.mark.soak  # three nodes overload two cores
+@pytest.mark.long
 async def test_the_loss_of_a_leader_is_nothing_to_who_publishes(own_kafka_cluster: OwnKafka) -> None:
     kafka = own_kafka_cluster.facts
     topic = await kafka.create_topic(new_name(), partitions=3)

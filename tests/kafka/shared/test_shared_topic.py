@@ -22,6 +22,8 @@ from streamfw_kafka.shared import chunks, topic_log
 from streamfw_postgres import Log, PostgresBroker
 from tests.helpers import eventually
 
+pytestmark = pytest.mark.postgres
+
 LONG = 600.0
 
 
@@ -151,7 +153,6 @@ async def test_two_groups_with_dead_letters_and_commands(site):
     assert not await admin.peek(subscriptions[0])
 
 
-@pytest.mark.soak
 async def test_commands_know_a_group_without_its_store(site):
     name, shared = site.name, Shared(Topic(site.name), store="db")
 
@@ -246,7 +247,6 @@ async def test_a_consumer_group_is_continued(site):
         assert await take(reader, 3) == [2, 4, 5]
 
 
-@pytest.mark.soak
 async def test_many_keys_in_turn_download_a_backlog_about_once(site, monkeypatch):
     for module in (chunks, topic_log):
         monkeypatch.setattr(module, "CACHE", 4 << 20)

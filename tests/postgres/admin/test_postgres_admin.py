@@ -46,7 +46,6 @@ async def test_listing_takes_nothing_away(on: Kit) -> None:
     assert [(m.body, m.key, m.headers[ERROR]) for m in listed] == [(b, "k", "no") for b in (b"1", b"2", b"3")]
 
 
-@pytest.mark.soak
 async def test_requeue_restores_the_message_for_the_group_that_failed(on: Kit) -> None:
     await on.open("q", "other")
     sent = Headers([("z", "1"), ("a", b"\xff"), ("a", "2")])
@@ -61,7 +60,6 @@ async def test_requeue_restores_the_message_for_the_group_that_failed(on: Kit) -
     assert len(await fetch(await on.open("q", "other"))) == 1  # its own copy, not another
 
 
-@pytest.mark.soak
 async def test_requeue_all_in_batches_exactly_once_also_by_two_persons(on: Kit, database: Postgres) -> None:
     for part in range(3):
         await _dead(on, *[f"{part} {n}".encode() for n in range(400)])
@@ -97,7 +95,6 @@ async def test_letters_of_a_group_that_is_gone_stay_and_are_named(on: Kit) -> No
     assert bodies(await letters.list()) == [b"1", b"2", b"forged"]  # type: ignore[arg-type]
 
 
-@pytest.mark.soak
 async def test_each_letter_goes_back_once_however_many_groups_have_a_copy(on: Kit) -> None:
     """Also where several have one message id, and where a batch ends between two copies."""
     for group in ("one", "two", "three"):
@@ -155,7 +152,6 @@ async def test_purge_some_and_all(on: Kit) -> None:
     assert await letters.purge() == 0
 
 
-@pytest.mark.soak
 async def test_status(on: Kit) -> None:
     await _dead(on, b"dead")
     source = await on.open("q", "g")
@@ -203,7 +199,6 @@ async def test_what_fails_again_while_it_is_put_back_is_not_put_back_twice(
     assert {m.headers[ERROR] for m in await letters.list()} == {"again"}
 
 
-@pytest.mark.soak
 async def test_the_metrics_have_the_depth_of_a_queue(database: Postgres, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(depth, "_EVERY", 0.05)
     go = asyncio.Event()

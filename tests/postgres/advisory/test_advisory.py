@@ -97,6 +97,7 @@ async def test_failing_keys_leave_room_for_others(database, monkeypatch):
     assert sorted(seen) == [*range(20), *range(100, 105)]
 
 
+@pytest.mark.pgbouncer
 async def test_a_pooler_of_transactions_is_refused(database):
     @subscriber("q")
     async def handle(number: int) -> None: ...
@@ -109,7 +110,6 @@ async def test_a_pooler_of_transactions_is_refused(database):
                 await on.open("q")
 
 
-@pytest.mark.soak
 async def test_a_hold_that_is_over_leaves_no_row(database):
     seen = []
 

@@ -63,7 +63,6 @@ def test_migrate(run: Run, database: Postgres) -> None:
     assert run("postgres", "migrate", "--plan") == (0, "-- up to date: nothing to do\n", "")
 
 
-@pytest.mark.soak
 def test_the_printed_plan_is_what_migrate_does(run: Run, database: Postgres) -> None:
     """A plan can be applied by somebody else's hand."""
     plan = run("postgres", "migrate", "--plan")[1]
@@ -78,7 +77,6 @@ def test_the_printed_plan_is_what_migrate_does(run: Run, database: Postgres) -> 
     assert run("publish", "orders", "{}")[0] == 0
 
 
-@pytest.mark.soak
 def test_groups_that_nobody_reads(run: Run, database: Postgres) -> None:
     run("postgres", "migrate")
     execute(database, "select streamfw.register_group('orders', 'old'), streamfw.register_group('orders', 'shop')")
@@ -107,7 +105,6 @@ def test_history(run: Run, database: Postgres) -> None:
     assert json.loads(run("postgres", "history", "orders", "--json")[1])[0]["outcome"] == "done"
 
 
-@pytest.mark.soak
 def test_the_configured_schema(run: Run, database: Postgres, tmp_path: Path) -> None:
     (tmp_path / "streamfw.toml").write_text('[brokers.default]\nurl = "postgres://nowhere"\nschema = "my own"\n')
     assert run("postgres", "migrate")[0] == 0
@@ -124,7 +121,6 @@ def test_a_missing_schema_says_what_to_do(run: Run, command: list[str]) -> None:
     assert "run `streamfw postgres migrate`" in error
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("command", [["publish", "orders", "{}"], ["postgres", "migrate"], ["postgres", "status"]])
 def test_a_server_that_refuses_or_is_away(run: Run, database: Postgres, command: list[str]) -> None:
     wrong = database.dsn.replace(database.password, "a-wrong-word")
@@ -165,7 +161,6 @@ def test_status(run: Run) -> None:
     assert json.loads(out)["table"]["version"] == QUEUES.migrations[-1].version
 
 
-@pytest.mark.soak
 def test_a_refused_message_is_told(run: Run) -> None:
     run("postgres", "migrate")
     code, out, error = run("publish", "or\0ders", "{}")
@@ -183,7 +178,6 @@ def test_check_on_postgres(run: Run, tmp_path: Path) -> None:
     sys.modules.pop("postgres_shop")
 
 
-@pytest.mark.soak
 def test_a_queue_object_cannot_move(run: Run, tmp_path: Path) -> None:
     source = SERVICE.replace('subscriber("orders"', 'subscriber(Queue("orders", lease=5)')
     (tmp_path / "postgres_queue.py").write_text(f"from streamfw_postgres import Queue\n{source}")
@@ -195,7 +189,7 @@ def test_a_queue_object_cannot_move(run: Run, tmp_path: Path) -> None:
     sys.modules.pop("postgres_queue")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_service_of_two_processes(run: Run, tmp_path: Path) -> None:
     """From an empty database to a drained service: what failed is put back, mended, and shipped."""
     (tmp_path / "service.py").write_text(SERVICE)
@@ -287,7 +281,6 @@ app = App(follow, name="{database.database}")
     assert (code, out) == (0, f"Dropped {slot}.\n")
 
 
-@pytest.mark.soak
 def test_the_slot_of_an_outbox(run: Run, database: Postgres, tmp_path: Path) -> None:
     (tmp_path / "selling.py").write_text(f"""
 from streamfw import App

@@ -10,6 +10,8 @@ import pytest
 
 from tests.brokers.cli_kit import commands_on
 
+pytestmark = pytest.mark.slow
+
 
 def test_looking_creates_no_embedded_database(tmp_path, monkeypatch):
     run = commands_on("postgres+embedded://dta", tmp_path, monkeypatch, columns=200)
@@ -21,7 +23,6 @@ def test_looking_creates_no_embedded_database(tmp_path, monkeypatch):
     assert "orders" in run("status")[1]
 
 
-@pytest.mark.soak
 def test_the_advice_works_and_lines_arrive(database, tmp_path, monkeypatch):
     run = commands_on("memory://", tmp_path, monkeypatch, columns=200, secret=database.password)
     (tmp_path / "advised.py").write_text(

@@ -12,8 +12,6 @@ from benchmarks.scenarios.postgres.jobs import Rows
 from benchmarks.scenarios.postgres.own_table import Replying
 from tests.services.postgres import Postgres
 
-pytestmark = pytest.mark.soak
-
 
 async def test_the_peer_handles_all_jobs(database: Postgres) -> None:
     assert (await pgqueuer_drain(database.dsn, 0, 50)).count == 45

@@ -60,7 +60,6 @@ async def test_a_backlog_of_one_key_does_not_delay_the_others(database: Postgres
         assert len(await handled(source, 987 - 16)) == 971
 
 
-@pytest.mark.soak
 @FORMS
 async def test_messages_of_an_idle_fair_queue_arrive_at_once(database: Postgres, form: str) -> None:
     """Although its turns are noted once per poll only."""
@@ -130,7 +129,6 @@ async def test_after_the_last_turn_messages_are_handled_in_their_order(database:
         assert await on.sql.fetchval("select priority from streamfw.message") == FIRST_TURN + 1
 
 
-@pytest.mark.soak
 @FORMS
 async def test_shares_over_many_keys_and_processes(database: Postgres, form: str) -> None:
     """No key waits longer than twice its share, whatever the others publish, and while new keys begin."""
@@ -148,7 +146,6 @@ async def test_shares_over_many_keys_and_processes(database: Postgres, form: str
         assert position[key][-1] <= 2 * share + 100, f"{key}: {count} messages"
 
 
-@pytest.mark.soak
 @FORMS
 async def test_an_urgent_backlog_does_not_starve_the_others(database: Postgres, form: str) -> None:
     async with kit(database, form=form, poll=0.05) as on:

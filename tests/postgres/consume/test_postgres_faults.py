@@ -96,7 +96,6 @@ async def test_a_restart_in_the_middle_loses_nothing(own_postgres: OwnPostgres) 
         assert bodies(await _again(source, lambda: fetch(source)))[0] == b"more"
 
 
-@pytest.mark.soak
 async def test_a_crash_of_the_server_in_the_middle_loses_nothing(own_postgres: OwnPostgres) -> None:
     async with kit(own_postgres.facts, poll=0.2) as on:
         source = await on.open("q")
@@ -119,6 +118,7 @@ async def test_a_crash_of_the_server_in_the_middle_loses_nothing(own_postgres: O
         assert not got[0].lost
 
 
+@pytest.mark.slow
 async def test_a_black_hole_is_noticed_by_the_deadline_and_survived(database: Postgres) -> None:
     direct = database.over_tcp()
     async with Proxy.to_tcp(direct.host, direct.port) as proxy:
@@ -155,6 +155,7 @@ async def test_what_waits_to_be_sent_is_answered_when_the_connection_closes(data
             assert [type(answer) for answer in await task] == [Unavailable]
 
 
+@pytest.mark.slow
 async def test_closing_through_a_black_hole_takes_seconds(database: Postgres) -> None:
     direct = database.over_tcp()
     async with Proxy.to_tcp(direct.host, direct.port) as proxy:
@@ -220,6 +221,7 @@ async def test_no_rights(database: Postgres) -> None:
             await database.administer(f"drop owned by {name}; drop role {name}")
 
 
+@pytest.mark.postgres15
 async def test_tls_that_is_wrong(database15: Postgres) -> None:
     url = database15.over_tcp().dsn if hasattr(database15, "over_tcp") else database15.dsn
     async with PostgresBroker(url, auto_migrate=True).connect() as connection:
@@ -236,7 +238,7 @@ async def test_nobody_listens() -> None:
     assert "s3cret" not in str(caught.value)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_too_many_connections_is_transient(own_postgres: OwnPostgres) -> None:
     facts = own_postgres.facts
     async with kit(facts) as on:

@@ -79,9 +79,9 @@ async def test_new_keys_of_a_fair_queue_begin_with_their_first_message(database)
         assert [found[key] for key in "abcde"] == [list(range(100))] * 5
 
 
-@pytest.mark.soak
+@pytest.mark.repetition
 @pytest.mark.parametrize("fair", [False, True])
-@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.soak) for n in range(1, 20))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.repetition) for n in range(1, 20))])
 async def test_order_while_keys_become_hot_and_commits_are_late(database, late, fair, seed):
     chance = random.Random(seed)
     sent, found, out, slow = dict.fromkeys("abcdef", 0), [], [], None
@@ -110,7 +110,6 @@ async def test_order_while_keys_become_hot_and_commits_are_late(database, late, 
     assert by_key(found) == {key: list(range(count)) for key, count in sent.items()}
 
 
-@pytest.mark.soak
 async def test_ordered_claims_read_each_row_once_beside_an_open_transaction(database, late):
     async with kit(database, poll=60) as on, late.transaction(isolation="repeatable_read"):
         source = await on.open("q", ordered_by="key")
@@ -202,7 +201,6 @@ def count(runs, body):
     return sum(run[1] == body for run in runs)
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("batch", [False, True])
 async def test_waiting_retries_move_with_their_shard(database, batch):
     runs, moved, lease = [], [], 7200  # a pause beyond the lease would be in the table from the start
@@ -223,7 +221,6 @@ async def test_waiting_retries_move_with_their_shard(database, batch):
                 assert [run[1:] for run in moved if run[0] == key] == [(b"bad", 2), (b"behind", 1)]
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(
     ("keys", "options"),
     [
@@ -232,7 +229,7 @@ async def test_waiting_retries_move_with_their_shard(database, batch):
         (0, {"held": 50}),
         (10, {"held": 50, "retries_hold_key": False}),
         (300, {"max_bytes": 500}),
-        pytest.param(15_000, {"batch": True}, marks=pytest.mark.soak),
+        pytest.param(15_000, {"batch": True}, marks=pytest.mark.repetition),
     ],
 )
 async def test_more_retries_than_the_process_holds_stop_no_other_key(database, keys, options):

@@ -102,7 +102,6 @@ async def _counts(on: Kit, sql: str, wanted: int) -> bool:
     return (updated, hot, deleted) == (wanted, wanted, wanted)
 
 
-@pytest.mark.soak
 async def test_four_claimers_never_take_a_row_twice(database: Postgres, on: Kit) -> None:
     total = 4000
     seen: list[int] = []
@@ -325,6 +324,7 @@ async def test_leases_are_renewed_in_one_statement_and_a_locked_row_is_not_lost(
     assert await ack(source, got) == ()
 
 
+@pytest.mark.slow
 async def test_a_lease_lives_as_long_as_its_handler(on: Kit) -> None:
     source, other = await on.open("q", source=Queue("q", lease=3)), await on.open("q")
     await on.publish("q", b"1")
@@ -346,7 +346,7 @@ async def _later(on: Kit, first: object, by: str) -> bool:
     )
 
 
-@pytest.mark.soak_for(form="rowlock")
+@pytest.mark.cases("repetition", form="rowlock")
 @pytest.mark.parametrize(
     ("form", "options"),
     [

@@ -120,7 +120,6 @@ async def test_members_share_the_keys_evenly(on: Kit) -> None:
     await eventually(lambda: _claimable(*sources) == [60])
 
 
-@pytest.mark.soak
 async def test_a_member_that_never_heard_of_its_row_removes_it(on: Kit) -> None:
     for _ in range(20):
         source = await on.open("q", ordered_by="key")
@@ -161,7 +160,6 @@ async def test_a_new_member_gets_messages_that_have_not_begun(on: Kit) -> None:
     assert await on.count() == 0
 
 
-@pytest.mark.soak
 async def test_a_key_moves_when_its_running_messages_are_settled(on: Kit) -> None:
     first = await _ordered(on)  # its pump hands nothing back: all handlers run
     await _send_all(on, 1)
@@ -380,7 +378,6 @@ async def test_a_process_with_an_older_release_stands_by(on: Kit) -> None:
     assert await on.sql.execute(take) == "UPDATE 0"
 
 
-@pytest.mark.soak
 async def test_a_member_stays_one_while_nothing_is_fetched(on: Kit) -> None:
     first = await _ordered(on, source=Queue("q", lease=1))
     await _publish(on, b"a1")

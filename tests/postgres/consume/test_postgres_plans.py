@@ -26,7 +26,7 @@ from tests.helpers import eventually
 from tests.postgres.postgres_kit import ack, fetch, kit
 from tests.services.postgres import Postgres
 
-pytestmark = pytest.mark.soak_for(filled="database15")  # another version
+pytestmark = pytest.mark.cases("repetition", filled="database15")  # another version
 
 MILLION = 1_000_000
 FILL = f"""
@@ -265,6 +265,7 @@ async def _each_priority_starts_at_its_own_hint(filled: asyncpg.Connection[Any])
     assert scan.get("Rows Removed by Filter", 0) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 async def test_plans_over_a_million_rows(filled: asyncpg.Connection[Any]) -> None:
     """All of them over one table: filling it takes longer than the rest."""

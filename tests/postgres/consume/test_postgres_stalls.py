@@ -47,7 +47,7 @@ async def test_a_connection_that_ends_between_preparing_and_executing_is_an_outa
         await role.close()
 
 
-@pytest.mark.soak
+@pytest.mark.repetition
 @pytest.mark.parametrize(("form", "ordered_by"), [("lease", None), ("lease", "key"), ("rowlock", None)])
 async def test_a_process_does_not_begin_again_what_it_still_handles(database, monkeypatch, form, ordered_by):
     monkeypatch.setattr(rowlock, "IDLE", 1.0)
@@ -132,7 +132,6 @@ async def test_polling_continues_after_a_slow_tick(database):
         assert bodies(await fetch(source)) == [b"x"]
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("ordered_by", [None, "key"])
 async def test_health_follows_the_renewals_through_an_outage(database, caplog, ordered_by):
     tcp = database.over_tcp()

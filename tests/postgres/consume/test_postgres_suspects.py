@@ -50,7 +50,6 @@ async def _nothing_left(on: Kit, source: QueueSource) -> None:
         await source.stop()
 
 
-@pytest.mark.soak  # tests/guarantees has the promise
 async def test_one_crashing_row_among_a_thousand_makes_one_dead_letter(on: Kit) -> None:
     await on.open("q", "g")
     await on.connection.publish([outgoing("q", str(n).encode()) for n in range(1000)])
@@ -101,7 +100,6 @@ async def test_a_suspect_waits_for_the_others_and_is_alone(on: Kit) -> None:
     await neighbour.close()
 
 
-@pytest.mark.soak
 async def test_after_a_crash_only_what_is_begun_at_once_is_claimed(on: Kit) -> None:
     """So the next crash counts only for rows whose handlers ran."""
     first = await on.open("q", workers=4)
@@ -250,7 +248,6 @@ async def test_without_dead_letter_a_condemned_row_is_discarded(on: Kit, caplog:
     assert "discarded, because dead_letter=None" in caplog.text
 
 
-@pytest.mark.soak
 async def test_a_body_over_max_body_is_counted_and_its_end_is_named(
     database: Postgres, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -271,7 +268,6 @@ async def test_a_body_over_max_body_is_counted_and_its_end_is_named(
             assert said in caplog.text
 
 
-@pytest.mark.soak
 async def test_with_keys_in_order_nothing_overtakes_a_suspect(on: Kit) -> None:
     source = await on.open("q", ordered_by="key")
     await on.connection.publish([outgoing("q", body, key="k") for body in (b"1", b"2", b"3")])

@@ -113,7 +113,6 @@ async def test_a_row_that_is_not_ours_starts_nothing(on: Kit) -> None:
     assert await ack(source, batch[:1]) == ()
 
 
-@pytest.mark.soak
 async def test_an_open_transaction_is_its_own_lease(on: Kit) -> None:
     source, other = await on.open("q"), await on.open("q")
     await on.publish("q", b"1")
@@ -180,6 +179,7 @@ async def test_a_serialization_failure_is_transient_and_changes_nothing(database
         assert await on.count() == 1
 
 
+@pytest.mark.slow
 async def test_closing_ends_what_is_open(on: Kit) -> None:
     source = await on.open("q")
     await on.publish("q", b"1")

@@ -133,7 +133,6 @@ def patient(monkeypatch):
     monkeypatch.setattr(LINE + "_SAMPLES", 10**9)
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("form", ["lease", "rowlock", "advisory"])
 async def test_a_message_causes_one_claim_and_only_the_first_hears_of_it(service, patient, form):
     _, *others = await service.start(3, Queue("q", form=form))
@@ -157,7 +156,6 @@ async def test_the_turn_goes_round(service, patient, monkeypatch):
         await service.send(1)
 
 
-@pytest.mark.soak
 async def test_replicas_listen_again_some_time_after_the_traffic(service, patient):
     _, *others = await service.start(3, "q")
     await service.until_deaf(others)
@@ -167,7 +165,7 @@ async def test_replicas_listen_again_some_time_after_the_traffic(service, patien
     await eventually(lambda: all(one.listener._turns.channels == one.listener._channels for one in others))
 
 
-@pytest.mark.soak
+@pytest.mark.long
 async def test_a_retry_that_is_stored_during_a_drain_wakes_another_replica(service, patient):
     first, second = await service.start(2, "q", q={"backoff": Backoff(first=0.1, max=0.1)})
     await service.send(SLOW)
@@ -183,7 +181,6 @@ async def test_a_retry_that_is_stored_during_a_drain_wakes_another_replica(servi
     await eventually(lambda: SLOW in second.seen)
 
 
-@pytest.mark.soak
 async def test_a_replica_that_keeps_failing_leaves_the_messages_to_another(service, patient):
     first, second = await service.start(2, "q", q={"backoff": Backoff(first=3600, max=3600)})
     for fails in (True, *[False] * 4) * 3:  # one in five is not yet many
@@ -200,7 +197,6 @@ async def test_a_replica_that_keeps_failing_leaves_the_messages_to_another(servi
     assert second.seen.count(1) == 5
 
 
-@pytest.mark.soak
 async def test_handlers_that_compute_end_the_line(service, patient, monkeypatch):
     replicas = await service.start(3, "q", q={"workers": 8})
     await service.until_deaf(replicas[1:])
@@ -223,7 +219,6 @@ async def test_a_message_costs_a_claim_and_a_settlement_whatever_else_is_subscri
     assert only.connection.sessions.statements - before == 10
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("deaf", [False, True])
 async def test_a_free_replica_begins_when_the_others_are_busy(service, deaf):
     replicas = await service.start(3, "q")
@@ -234,14 +229,12 @@ async def test_a_free_replica_begins_when_the_others_are_busy(service, deaf):
     assert sorted(one.seen[-1] for one in replicas) == [SLOW, SLOW, 1]
 
 
-@pytest.mark.soak
 async def test_slow_messages_of_one_commit_are_spread(service):
     replicas = await service.start(3, "q")
     await service.sql.execute(f"select streamfw.publish('q', '{SLOW}') from generate_series(1, 3)")
     await eventually(lambda: all(one.seen == [SLOW] for one in replicas))
 
 
-@pytest.mark.soak
 async def test_replicas_that_are_busy_with_different_queues_serve_each_other(service):
     await service.start(2, "q", "r")
     await service.send(SLOW, "q")
@@ -251,7 +244,6 @@ async def test_replicas_that_are_busy_with_different_queues_serve_each_other(ser
     await service.send(2, "r")
 
 
-@pytest.mark.soak
 async def test_other_queues_groups_and_limits_have_their_own_wake_ups(service, patient):
     await service.start(2, "q")
     await service.start(1, "q", "r", q={"group": "other"})
@@ -261,7 +253,6 @@ async def test_other_queues_groups_and_limits_have_their_own_wake_ups(service, p
         await service.send(1, name)
 
 
-@pytest.mark.soak
 async def test_the_next_takes_over_from_one_that_drains(service):
     first, second = await service.start(2, "q", q={"workers": 2})
     await service.send(SLOW)
@@ -275,7 +266,6 @@ async def test_the_next_takes_over_from_one_that_drains(service):
     await drain
 
 
-@pytest.mark.soak
 async def test_the_next_takes_over_from_a_lost_session(service, patient):
     first, second = await service.start(2, "q")
     await service.until_deaf([second])
@@ -285,7 +275,6 @@ async def test_the_next_takes_over_from_a_lost_session(service, patient):
     assert second.seen == [1]
 
 
-@pytest.mark.soak
 async def test_the_poll_takes_over_from_a_first_that_does_nothing(service, patient):
     first, second = await service.start(2, "q", poll=0.2)
     for role in (first.sources[0]._claims, first.connection.exchanges.plain.role):
@@ -295,7 +284,6 @@ async def test_the_poll_takes_over_from_a_first_that_does_nothing(service, patie
     assert (second.seen, second.line.stands_by) == ([1], True)
 
 
-@pytest.mark.soak
 async def test_an_ordered_message_wakes_the_owner_of_its_key_and_several_wake_all(service):
     replicas = await service.start(2, "q", q={"ordered_by": "key"})
     await eventually(lambda: all(one.rests and one.sources[0]._shards.claimable.bit_count() == 30 for one in replicas))
@@ -312,7 +300,6 @@ async def test_an_ordered_message_wakes_the_owner_of_its_key_and_several_wake_al
         await eventually(lambda: len(service.seen) == 36)
 
 
-@pytest.mark.soak
 async def test_processes_that_divide_the_keys_divide_the_polls_after_silent_commits(service):
     replicas = await service.start(3, "q", q={"ordered_by": "key"})
     await eventually(lambda: all(one.rests and one.sources[0]._shards.claimable.bit_count() == 20 for one in replicas))
@@ -337,7 +324,6 @@ async def shared_readers(service, monkeypatch, stands_by):
     return service.replicas
 
 
-@pytest.mark.soak
 async def test_one_shared_reader_answers_steady_traffic_and_calls_the_others_when_it_is_busy(service, monkeypatch):
     first, second = await shared_readers(service, monkeypatch, stands_by=60)
     looked = second.reader.scanner._looked
@@ -350,7 +336,6 @@ async def test_one_shared_reader_answers_steady_traffic_and_calls_the_others_whe
     assert second.seen == [4]
 
 
-@pytest.mark.soak
 async def test_a_shared_reader_takes_over_from_one_that_does_nothing_before_its_poll(service, monkeypatch):
     first, second = await shared_readers(service, monkeypatch, stands_by=0.05)
     await first.reader.scanner.close()
@@ -358,7 +343,6 @@ async def test_a_shared_reader_takes_over_from_one_that_does_nothing_before_its_
     assert second.reader.replica.machine.scanner == second.reader.replica.writer
 
 
-@pytest.mark.soak
 async def test_the_same_subscribers_in_another_schema_have_their_own_line(service, patient):
     await service.start(1, "q")
     other = Replica(service.url, ["q"], 60, {}, schema="other")
@@ -370,7 +354,6 @@ async def test_the_same_subscribers_in_another_schema_have_their_own_line(servic
     await eventually(lambda: other.seen == [1])
 
 
-@pytest.mark.soak
 async def test_a_table_of_the_same_name_in_another_schema_has_its_own_line(service, patient):
     names = []
     for tenant in "aab":
@@ -406,7 +389,6 @@ async def test_a_killed_owner_of_keys_gets_no_wake_ups_after_its_lease(service):
     await service.send(1, key="k")
 
 
-@pytest.mark.soak
 async def test_the_first_waits_longer_for_the_server_than_for_a_worker(service, patient, monkeypatch):
     first, _ = await service.start(2, "q")
     (source,) = first.sources

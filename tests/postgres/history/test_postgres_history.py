@@ -18,7 +18,6 @@ from tests.services.postgres import Postgres
 WEEK = timedelta(days=7)
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(
     ("form", "options"),
     [
@@ -64,7 +63,6 @@ async def test_each_end_of_a_message_is_remembered(database: Postgres, form: For
     assert len(seen) == 5
 
 
-@pytest.mark.soak
 async def test_days_that_are_over_are_dropped(database: Postgres) -> None:
     @subscriber(Queue("jobs", history=timedelta(days=1)))
     async def work(what: str) -> None: ...
@@ -94,7 +92,6 @@ def test_what_is_refused() -> None:
         App(work, broker="postgres://localhost/x").build()
 
 
-@pytest.mark.soak
 async def test_it_is_not_written_without_being_asked_for(database: Postgres) -> None:
     @subscriber("jobs")
     async def work(what: str) -> None: ...

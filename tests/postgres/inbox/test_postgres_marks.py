@@ -17,7 +17,6 @@ from tests.postgres.postgres_kit import kit
 from tests.services.postgres import Postgres
 
 
-@pytest.mark.soak
 async def test_each_message_is_claimed_by_one_process(database: Postgres) -> None:
     """Also if they ask at the same moment, so that no snapshot shows the claim of the other."""
     async with kit(database) as on, kit(database) as other, kit(database) as third:

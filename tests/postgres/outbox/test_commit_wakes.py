@@ -107,6 +107,7 @@ async def test_every_kind_of_publish_wakes(url, sql, source, options):
             await eventually(lambda number=number: number in seen)
 
 
+@pytest.mark.postgres15
 async def test_open_transactions_silence_no_other_and_wake_when_they_end(database15):
     async with worker(database15.dsn, "q") as (app, seen), connections(database15, 3) as (failing, slow, quick):
         await failing.execute("begin; select streamfw.publish('q', '9') from generate_series(1, 100)")
@@ -163,7 +164,6 @@ async def test_a_silent_commit_is_found_by_the_polls_that_another_asks_for(url, 
         await eventually(lambda: seen == [1])
 
 
-@pytest.mark.soak
 async def test_a_transaction_can_still_be_prepared(services_directory):
     with services.own(services.NEWEST, services_directory, settings={"max_prepared_transactions": "2"}) as server:
         await migrate(PostgresBroker(dsn := server.facts.dsn))

@@ -1,9 +1,12 @@
 """A schedule whose row another transaction has locked."""
 
+import pytest
+
 from streamfw import App, every
 from tests.helpers import eventually
 
 
+@pytest.mark.slow
 async def test_it_is_reported_and_stops_no_other(url, sql):
     fired = []
 

@@ -92,7 +92,7 @@ async def test_a_stuck_key_does_not_hold_that_of_another_app(url, sql):
 
 
 @pytest.mark.parametrize("emit", [False, True])
-@pytest.mark.parametrize("count", [200, pytest.param(15_000, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("count", [200, pytest.param(15_000, marks=pytest.mark.repetition)])
 async def test_events_without_a_receiver_are_reported_and_stop_no_others(
     url, sql, database, caplog, emit, count, monkeypatch
 ):

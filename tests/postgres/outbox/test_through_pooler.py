@@ -15,6 +15,8 @@ from tests.postgres.outbox.kit import Target, empty
 from tests.postgres.outbox.test_commit_wakes import asleep, eventually
 from tests.services.pgbouncer import pgbouncer
 
+pytestmark = pytest.mark.pgbouncer
+
 LEFT = """select array(select name from pg_settings where source = 'session'
     and name not in ('application_name', 'client_encoding', 'transaction_isolation')  -- each begin resets that
   union all select name from pg_prepared_statements union all select pg_listening_channels())"""

@@ -144,6 +144,7 @@ async def test_the_app_starts_and_stores_while_the_target_is_away(url, other, wa
             await eventually(lambda: seen == [1] and app.health().ok)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wait", [None, 5])
 async def test_an_untracked_publish_waits_until_the_stop_or_its_limit(url, unused_tcp_port, wait):
     away = f"postgres://127.0.0.1:{unused_tcp_port}/shop"

@@ -54,7 +54,7 @@ async def test_the_types_of_postgres_come_back_from_a_copied_letter(database, db
     assert await db.fetchval("select count(*) from streamfw.message") == 0
 
 
-@pytest.mark.soak_for(form=["rowlock", "advisory"])
+@pytest.mark.cases("repetition", form=["rowlock", "advisory"])
 @every_form
 async def test_a_subscriber_runs_on_a_new_table_without_a_warning(database, db, run, form, caplog):
     code, sql, _ = await run("postgres", "ddl", "mail", "--form", form)

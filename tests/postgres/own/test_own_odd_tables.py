@@ -28,7 +28,6 @@ async def test_quotes_in_the_name_of_a_schema_and_of_a_value(database, db, name)
         await eventually(lambda: db.fetchval("select count(*) = 0 from t"))
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("form", ["lease", "advisory"])
 @pytest.mark.parametrize(("kind", "key"), [("citext", "(array['k', 'K'])[n % 2 + 1]"), ("numeric", "round(1, n)")])
 async def test_equal_keys_with_different_texts_keep_their_order(database, db, form, kind, key):

@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from streamfw.errors import OutcomeUnknown, Unavailable
 from streamfw.testing.conformance._kit import outgoing
 from streamfw_postgres import PostgresBroker
@@ -10,6 +12,7 @@ from tests.helpers import eventually
 WAITS = "select count(*) from pg_locks l join pg_database d on d.oid = l.database where not granted and datname = $1"
 
 
+@pytest.mark.slow
 async def test_each_caller_learns_whether_its_message_may_be_stored(database, migrated):
     locker = await database.connect()
     try:

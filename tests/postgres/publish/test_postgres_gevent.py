@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 from tests import services
 
 PROGRAM = """
@@ -32,6 +34,7 @@ if child:
 """
 
 
+@pytest.mark.slow
 def test_greenlets_on_both_sides_of_a_fork(database: services.Postgres, migrated: None) -> None:
     command = [sys.executable, "-Wignore:This process", "-c", PROGRAM, database.dsn]
     done = subprocess.run(command, capture_output=True, text=True, timeout=80)

@@ -35,7 +35,6 @@ async def test_one_row_for_each_group(on: Kit) -> None:
     assert len({r["message_id"] for r in rows}) == 2
 
 
-@pytest.mark.soak
 async def test_the_first_group_adopts_what_waited_and_the_second_does_not(on: Kit) -> None:
     await on.publish("orders", b"early")
     source = await on.open("orders", "first")
@@ -45,7 +44,6 @@ async def test_the_first_group_adopts_what_waited_and_the_second_does_not(on: Ki
     assert bodies(await fetch(other)) == [b"late"]
 
 
-@pytest.mark.soak
 async def test_a_group_that_registers_while_another_does_gets_all_of_its_own(on: Kit) -> None:
     await on.publish("orders", b"early")
     sources = await asyncio.gather(*(on.open("orders", f"g{n}") for n in range(5)))
@@ -77,7 +75,6 @@ async def test_unknown_queues_in_a_group_are_made_known_and_nothing_is_lost_or_d
     assert sorted(bytes(r["body"]) for r in await on.rows("body")) == [b"0", b"1", b"2", b"3", b"4"]
 
 
-@pytest.mark.soak
 async def test_a_queue_that_was_forgotten_meanwhile_is_made_known_again(on: Kit) -> None:
     await on.publish("orders", b"1")
     await on.sql.execute("delete from streamfw.message; delete from streamfw.consumer")
@@ -187,7 +184,6 @@ async def test_names_are_names_and_never_sql(on: Kit) -> None:
     assert await ack(source, [delivery]) == ()
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(
     "pairs",
     [
@@ -209,7 +205,6 @@ async def test_headers_survive_byte_for_byte(on: Kit, pairs: list[tuple[str, str
     assert delivery.body == bytes(range(256))
 
 
-@pytest.mark.soak
 async def test_single_publishes_of_many_tasks_coalesce(on: Kit) -> None:
     await on.open("q")
     before = on.connection.sent
@@ -218,7 +213,6 @@ async def test_single_publishes_of_many_tasks_coalesce(on: Kit) -> None:
     assert {bytes(r["body"]) for r in await on.rows("body")} == {str(n).encode() for n in range(500)}
 
 
-@pytest.mark.soak
 async def test_what_one_publishes_stays_in_order_also_in_a_crowd(on: Kit) -> None:
     source = await on.open("q")
 
@@ -238,7 +232,6 @@ async def test_what_one_publishes_stays_in_order_also_in_a_crowd(on: Kit) -> Non
     assert all(numbers == sorted(numbers) for numbers in got.values())
 
 
-@pytest.mark.soak
 async def test_a_large_publish_goes_in_pieces_and_answers_in_order(on: Kit) -> None:
     messages = [outgoing("q", str(n).encode()) for n in range(2500)]
     messages[1700].key = "\0"
@@ -272,7 +265,6 @@ async def test_a_cut_in_the_middle_is_unknown_and_a_server_away_is_surely_not_st
         assert [bytes(r["body"]) for r in await on.rows("body")] == [b"1", b"3"]
 
 
-@pytest.mark.soak
 async def test_missing_tables_are_named_with_what_to_do(on: Kit) -> None:
     await on.publish("q", b"1")
     await on.sql.execute("drop schema streamfw cascade")
@@ -339,7 +331,6 @@ async def test_headers_that_nobody_here_wrote_are_an_error_of_the_message(on: Ki
         delivery.headers  # noqa: B018
 
 
-@pytest.mark.soak
 async def test_a_removed_group_takes_its_messages_and_the_last_one_leaves_the_queue_known(on: Kit) -> None:
     await on.open("q", "a")
     await on.open("q", "b")

@@ -23,7 +23,6 @@ def broker(request: pytest.FixtureRequest, database: Postgres) -> PostgresBroker
     return PostgresBroker(database.dsn, auto_migrate=True, form=cast(Form, request.param), poll=30.0, max_body=1000)
 
 
-@pytest.mark.soak
 async def test_it_is_seen_with_the_commit_or_never(broker: PostgresBroker) -> None:
     attempts: list[int] = []
     receipts: list[tuple[int, str]] = []
@@ -54,7 +53,6 @@ async def test_it_is_seen_with_the_commit_or_never(broker: PostgresBroker) -> No
     assert sorted(receipts) == [(11, "k"), (21, ""), (22, ""), (23, ""), (31, "")]
 
 
-@pytest.mark.soak
 async def test_a_refused_message_leaves_the_transaction_usable(broker: PostgresBroker) -> None:
     refused: list[type[Exception]] = []
     receipts: list[int] = []
@@ -89,7 +87,6 @@ async def test_a_refused_message_leaves_the_transaction_usable(broker: PostgresB
         await eventually(lambda: kept == [7], 20.0)
 
 
-@pytest.mark.soak
 async def test_a_delay_begins_when_it_is_published_and_a_request_is_answered(broker: PostgresBroker) -> None:
     """Not when the transaction began; and a request does not wait for the commit."""
     times: dict[str, float] = {}
@@ -117,7 +114,6 @@ async def test_a_delay_begins_when_it_is_published_and_a_request_is_answered(bro
     assert times["handled"] - times["published"] >= 0.5
 
 
-@pytest.mark.soak
 async def test_another_broker_gets_it_at_once(broker: PostgresBroker) -> None:
     received: list[Any] = []
 

@@ -83,7 +83,6 @@ async def of_core(url: str) -> AsyncIterator[Any]:
         await engine.dispose()
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("opened", [of_asyncpg, of_pool, of_psycopg, of_session, of_psycopg_session, of_core])
 async def test_it_is_published_with_the_commit_or_never(url: str, opened: Any) -> None:
     """By an app that never runs; with the codec, key, headers and publish middleware of the app."""
@@ -141,7 +140,6 @@ async def test_a_connection_without_a_transaction_is_refused(url: str) -> None:
             await app.request("orders", 1, int, using=object())
 
 
-@pytest.mark.soak
 def test_without_an_event_loop(url: str) -> None:
     """In a script, or in a view of Flask or Django."""
     orders = Publisher[int]("orders")
@@ -169,7 +167,6 @@ def test_without_an_event_loop(url: str) -> None:
     assert received == [2, 3]
 
 
-@pytest.mark.soak
 async def test_to_another_broker_through_the_outbox(url: str) -> None:
     """The writer does not run. Another app with the same outbox sends the message on."""
     seen: list[int] = []

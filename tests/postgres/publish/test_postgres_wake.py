@@ -34,7 +34,6 @@ async def _waiting(source: QueueSource) -> asyncio.Task[Sequence[Delivery]]:
     return pending
 
 
-@pytest.mark.soak
 async def test_a_publish_in_the_process_wakes_at_once(on: Kit) -> None:
     source = await on.open("q")
     pending = await _waiting(source)
@@ -42,7 +41,6 @@ async def test_a_publish_in_the_process_wakes_at_once(on: Kit) -> None:
     assert len(await asyncio.wait_for(pending, 5)) == 1
 
 
-@pytest.mark.soak
 async def test_also_by_another_connection_of_the_process(on: Kit, database: Postgres) -> None:
     async with kit(database, poll=30) as other:
         assert on.connection._waking.wakes is other.connection._waking.wakes
@@ -52,7 +50,6 @@ async def test_also_by_another_connection_of_the_process(on: Kit, database: Post
         assert len(await asyncio.wait_for(pending, 5)) == 1
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("name", ["q", "ü" * 1000, "x" * 2600, "#=,"])
 async def test_a_notification_wakes_from_another_process(on: Kit, database: Postgres, name: str) -> None:
     async with kit(database, poll=30) as other:
@@ -69,7 +66,6 @@ async def test_a_notification_wakes_from_another_process(on: Kit, database: Post
         assert len(await asyncio.wait_for(pending, 5)) == 1
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
 async def test_what_one_process_releases_wakes_the_others(database: Postgres, form: str) -> None:
     """Its workers are slow, and it lets others have what it will not begin soon; the rest stays its own."""
@@ -96,7 +92,6 @@ async def test_what_nobody_here_notified_wakes_everybody(on: Kit) -> None:
     assert len(await asyncio.wait_for(pending, 5)) == 1
 
 
-@pytest.mark.soak
 async def test_notifications_are_bundled_and_the_last_one_is_kept(on: Kit, database: Postgres) -> None:
     async with kit(database) as other:
         other.connection._waking.wakes = Wakes()
@@ -110,7 +105,6 @@ async def test_notifications_are_bundled_and_the_last_one_is_kept(on: Kit, datab
         assert len(last) <= len(heard) < 50
 
 
-@pytest.mark.soak
 async def test_a_subscriber_works_by_the_poll_alone(database: Postgres) -> None:
     async with kit(database, poll=0.1) as on:
         source = await on.open("q")
@@ -119,7 +113,6 @@ async def test_a_subscriber_works_by_the_poll_alone(database: Postgres) -> None:
         assert len(await asyncio.wait_for(pending, 5)) == 1
 
 
-@pytest.mark.soak
 async def test_a_delay_ends_by_its_own_timer_never_early(on: Kit) -> None:
     source = await on.open("q")
     pending = await _waiting(source)
@@ -133,7 +126,6 @@ async def test_a_delay_ends_by_its_own_timer_never_early(on: Kit) -> None:
     assert time.monotonic() - began >= 0.3
 
 
-@pytest.mark.soak
 async def test_many_due_at_once_all_come(on: Kit) -> None:
     source = await on.open("q")
     await on.connection.publish([outgoing("q", delay=0.05) for _ in range(2500)])
@@ -145,6 +137,7 @@ async def test_many_due_at_once_all_come(on: Kit) -> None:
     assert await on.count() == 0
 
 
+@pytest.mark.slow
 async def test_an_idle_subscriber_sends_at_most_one_statement_a_second(database: Postgres) -> None:
     async with kit(database, lease=3600) as on:
         polls = on.connection.poller._role

@@ -136,7 +136,6 @@ async def test_what_was_published_since_the_last_commit_is_seen(on: Kit) -> None
     assert bodies(await fetch(source)) == [b"2", b"leased"]
 
 
-@pytest.mark.soak
 async def test_claimers_of_both_forms_never_take_a_row_twice(on: Kit) -> None:
     total = 4000
     seen: list[int] = []
@@ -221,6 +220,7 @@ async def test_every_outcome_of_what_outlived_its_claim(on: Kit) -> None:
     await _every_outcome(on, source, got)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("endless_claims")
 async def test_the_pause_of_a_retry_begins_when_it_is_recorded(on: Kit) -> None:
     source = await opened(on)
@@ -288,7 +288,6 @@ async def _later(on: Kit, first: object) -> bool:
     return bool(await on.sql.fetchval(sql, first))
 
 
-@pytest.mark.soak
 async def test_a_slow_handler_among_ten_thousand_delays_nobody(database: Postgres) -> None:
     """The rows of all others are deleted, and no lock is left, while it still runs."""
     ended: set[int] = set()
@@ -501,6 +500,7 @@ async def test_a_session_that_may_not_be_idle_in_a_transaction(database: Postgre
         assert not await ack(source, [two])
 
 
+@pytest.mark.slow
 async def test_a_process_that_stands_still_loses_its_rows(database: Postgres) -> None:
     """Stopped, or with a blocked loop, it ends no claim; its kernel answers all the same, so only the server can."""
     async with kit(database, form="rowlock", poll=0.1, lease=1.0) as still:

@@ -243,7 +243,6 @@ async def test_close_rolls_back_a_handler_that_did_not_end(on: Kit) -> None:
     await unit.__aexit__(None, None, None)
 
 
-@pytest.mark.soak
 async def test_an_app_of_transactional_handlers(database: Postgres) -> None:
     failed: set[int] = set()
 

@@ -15,8 +15,6 @@ from streamfw_postgres.schema import migrations
 from tests.helpers import eventually
 from tests.postgres.postgres_kit import kit
 
-pytestmark = pytest.mark.soak
-
 PUBLISH = "create publication everything for all tables"
 OLD_DAYS = """
 create table streamfw.history_20200101 partition of streamfw.history for values from ('2020-01-01') to ('2020-01-02');

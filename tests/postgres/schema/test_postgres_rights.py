@@ -17,7 +17,6 @@ from tests.newcomer.blocks import ROOT
 from tests.services.postgres import Postgres
 
 
-@pytest.mark.soak
 async def test_a_role_that_may_only_publish(database: Postgres) -> None:
     text = (ROOT / "docs" / "postgres.md").read_text()
     (recipe,) = re.findall(r"```sql\n(create role web.*?)```", text, re.DOTALL)

@@ -35,7 +35,6 @@ def test_versions_are_in_order_and_never_skip() -> None:
     assert all(m.compatible_from <= m.version for m in MIGRATIONS)
 
 
-@pytest.mark.soak
 async def test_the_plan_is_the_sql_and_changes_nothing(database: Postgres) -> None:
     broker = PostgresBroker(database.dsn, schema="my_own")
     plan = await migrate(broker, plan=True)
@@ -52,14 +51,12 @@ async def test_the_plan_is_the_sql_and_changes_nothing(database: Postgres) -> No
         await connection.close()
 
 
-@pytest.mark.soak
 async def test_many_at_once_apply_each_step_once(database: Postgres) -> None:
     applied = await asyncio.gather(*(migrate(PostgresBroker(database.dsn)) for _ in range(5)))
     steps = [step for one in applied for step in one]
     assert sorted(steps) == sorted(f"{part.name} {m.version}: {m.title}" for part in PARTS for m in part.migrations)
 
 
-@pytest.mark.soak
 async def test_two_releases_during_a_migration(database: Postgres) -> None:
     """The old release runs before, during and after an expanding step; a contracting one sends it away."""
     async with kit(database, poll=0.1) as on:
@@ -133,7 +130,7 @@ def test_what_a_release_accepts() -> None:
             check_version(version, compatible, "s", known=3)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_an_embedded_server_migrates_by_itself(tmp_path: object) -> None:
     broker = PostgresBroker(f"postgres+embedded://{tmp_path}/db")
     async with broker.connect() as connection:

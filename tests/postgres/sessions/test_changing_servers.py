@@ -11,6 +11,8 @@ from tests.helpers import eventually
 from tests.services.postgres import NEWEST, own
 from tests.services.proxy import Proxy
 
+pytestmark = pytest.mark.slow
+
 NAMES = ("plain", "keyed", "locked", "writing")
 CUT = "select pg_terminate_backend(pid, 60000) from pg_stat_activity where application_name like 'streamfw%'"
 
@@ -74,7 +76,6 @@ async def test_an_address_leads_to_a_standby_for_a_while(primary):
                     await role.fetch("delete from streamfw.message")
 
 
-@pytest.mark.soak
 async def test_a_changed_password_is_an_outage_on_every_path(primary):
     handled, facts = set(), primary.facts.over_tcp()
 

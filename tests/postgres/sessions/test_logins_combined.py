@@ -23,7 +23,8 @@ CUT = """select pg_terminate_backend(pid, 60000) from pg_stat_activity
     where datname = current_database() and pid <> pg_backend_pid()"""
 
 
-@pytest.mark.soak_for(subscribes=True)
+@pytest.mark.postgres15
+@pytest.mark.cases("repetition", subscribes=True)
 @pytest.mark.parametrize("subscribes", [False, True])
 @pytest.mark.parametrize("fault", ["certificate verify failed", "password_file"])
 async def test_an_app_outlasts_a_wrong_file(database15, tmp_path, subscribes, fault):
@@ -58,6 +59,7 @@ async def test_an_app_outlasts_a_wrong_file(database15, tmp_path, subscribes, fa
         await eventually(lambda: (2 in seen) == subscribes, 60)
 
 
+@pytest.mark.postgres15
 async def test_a_refused_client_certificate_is_named(services_directory, tmp_path):
     make_certificates(tmp_path)
     with own(OLDEST, services_directory, settings={"ssl_ca_file": "../ca.crt"}) as server:
@@ -82,6 +84,7 @@ async def test_the_direct_url_may_have_its_own_login(database):
         await session.close()
 
 
+@pytest.mark.postgres15
 @pytest.mark.parametrize("query", ["sslmode=require&sslrootcert=system&keepalives_idle=17", "service=shop"])
 async def test_a_blocking_session_verifies_like_the_broker(database15, tmp_path, monkeypatch, query):
     (tmp_path / "services").write_text(f"[shop]\nsslmode=verify-full\nsslrootcert={database15.tls}\nkeepalives_idle=17")
@@ -105,7 +108,8 @@ def pair(services_directory):
         yield primary.facts, standby.facts
 
 
-@pytest.mark.soak_for(driver=["psycopg", "psycopg_async"])  # another driver or path
+@pytest.mark.slow
+@pytest.mark.cases("repetition", driver=["psycopg", "psycopg_async"])  # another driver or path
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg", "psycopg_async"])
 async def test_an_own_engine_leaves_a_standby(pair, driver):
     (primary, standby), seen, blocking = pair, [], driver == "psycopg"

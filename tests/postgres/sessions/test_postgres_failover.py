@@ -12,6 +12,8 @@ from streamfw_postgres import PostgresBroker, Wal
 from tests.helpers import eventually
 from tests.services.postgres_pair import pair
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.timeout(120)
 async def test_an_app_continues_on_the_promoted_standby() -> None:

@@ -63,6 +63,7 @@ async def encrypted(login):
         await connection.close()
 
 
+@pytest.mark.postgres15
 @pytest.mark.parametrize(
     "query", ["", "ssl=require", "ssl=True", "sslmode=REQUIRE&gssencmode=disable&", "channel_binding=prefer", BOUND]
 )
@@ -70,6 +71,7 @@ async def test_pasted_urls_connect(role, query):
     assert await encrypted(f' "{role.url(query).replace("postgresql", "PostgreSQL+asyncpg")}"\r\n')
 
 
+@pytest.mark.postgres15
 @pytest.mark.parametrize(("query", "interval"), [("keepalives=1&keepalives_interval=17", 17), ("", 10)])
 async def test_keepalives_reach_the_socket(role, query, interval):
     connection = await Login(split_url(role.url(query))[0]).connect()
@@ -79,7 +81,7 @@ async def test_keepalives_reach_the_socket(role, query, interval):
     await connection.close()
 
 
-@pytest.mark.soak
+@pytest.mark.postgres15
 @pytest.mark.parametrize("more", ["", "sslmode=verify-full", BOUND])
 async def test_the_certificates_of_the_system(role, other, monkeypatch, more):
     query = f"sslrootcert=system&{more}"
@@ -92,6 +94,7 @@ async def test_the_certificates_of_the_system(role, other, monkeypatch, more):
         await encrypted(role.url(query, host=f"127.0.0.1:{role.database.port}"))
 
 
+@pytest.mark.postgres15
 @pytest.mark.parametrize("option", ["sslrootcert", "sslcert", "sslcrl"])
 async def test_a_wrong_file_is_no_outage(role, tmp_path, option):
     url = role.url(f"sslmode=require&{option}={tmp_path}/file")
@@ -102,7 +105,7 @@ async def test_a_wrong_file_is_no_outage(role, tmp_path, option):
         await encrypted(url)
 
 
-@pytest.mark.soak
+@pytest.mark.postgres15
 async def test_files_are_read_for_each_connection(role, other, tmp_path):
     ca, password = tmp_path / "ca", tmp_path / "password"
     shutil.copy(other / "ca.crt", ca)
@@ -144,7 +147,7 @@ async def tls_endpoint(certificates, serve):
             yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
 
 
-@pytest.mark.soak
+@pytest.mark.postgres15
 async def test_the_server_notices_a_proxy_that_ends_tls(role, other, monkeypatch):
     async def copy(reader, writer):
         try:
@@ -173,6 +176,7 @@ def request(step, content=b""):
     return b"R" + struct.pack("!ii", 8 + len(content), step) + content
 
 
+@pytest.mark.tools
 @pytest.mark.parametrize(
     "answer", [request(0), request(3), request(5, b"salt"), request(10, b"SCRAM-SHA-256\0\0"), b"Z\0\0\0\5I"]
 )
@@ -190,6 +194,7 @@ async def test_a_weaker_login_gets_no_answer(other, answer):
     assert not sent
 
 
+@pytest.mark.tools
 @pytest.mark.parametrize("final", [b"", request(12, b"v=" + b"A" * 43 + b"=")])
 async def test_the_server_must_know_the_password(other, final):
     async def serve(reader, writer, _):
@@ -206,6 +211,7 @@ async def test_the_server_must_know_the_password(other, final):
             await encrypted(f"postgres://me:word@{host}/shop?{BOUND}")
 
 
+@pytest.mark.postgres15
 async def test_a_bound_login_fails_like_any_other(role):
     with pytest.raises(asyncpg.InvalidPasswordError):
         await encrypted(role.url(BOUND, ":wrong"))
@@ -219,7 +225,7 @@ async def test_a_bound_login_fails_like_any_other(role):
         assert await encrypted(role.url(f"{BOUND}&target_session_attrs=prefer-standby", host=hosts))
 
 
-@pytest.mark.soak
+@pytest.mark.postgres15
 @pytest.mark.parametrize("option", ["password_file", "password_function"])
 async def test_a_configured_app_outlives_its_password(role, tmp_path, monkeypatch, option):
     """Queues, the handlers' pool and the log each log in again, with channel binding."""
@@ -258,6 +264,7 @@ async def test_a_configured_app_outlives_its_password(role, tmp_path, monkeypatc
                 await rotate("second")
 
 
+@pytest.mark.postgres15
 @pytest.mark.parametrize(
     ("variables", "query", "text"),
     [

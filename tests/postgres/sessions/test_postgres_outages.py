@@ -39,8 +39,8 @@ async def on(database: Postgres) -> AsyncIterator[Kit]:
 # ------------------------------------------------------------------ transactions
 
 
-@pytest.mark.soak
-@pytest.mark.soak_for(options={})  # the ordered case has the same faults
+@pytest.mark.repetition
+@pytest.mark.cases("repetition", options={})  # the ordered case has the same faults
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize(
     ("form", "options"), [("lease", {}), ("lease", {"ordered_by": "key"}), ("rowlock", {})], ids=repr
@@ -136,7 +136,6 @@ async def test_a_session_that_the_server_may_have_ended_begins_nothing(database:
         await ack(source, again)
 
 
-@pytest.mark.soak
 @forms
 async def test_a_handler_that_blocks_the_loop_for_longer_than_its_lease_is_done_once(
     database: Postgres, form: Form, monkeypatch: pytest.MonkeyPatch
@@ -218,6 +217,7 @@ async def test_a_publish_that_was_given_up_is_not_sent_later(on: Kit) -> None:
     assert [bytes(row[0]) for row in await on.rows("body")] == [b"first", b"sent", b"last"]
 
 
+@pytest.mark.slow
 async def test_health_says_that_publishing_fails(database: Postgres, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("streamfw.engine.runtime.reachability.PATIENCE", 0.2)
     app = App(brokers={"default": PostgresBroker(database.dsn, auto_migrate=True, command_timeout=3)})

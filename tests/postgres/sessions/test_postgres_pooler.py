@@ -18,6 +18,8 @@ from tests.postgres.postgres_kit import bodies, fetch, kit
 from tests.services.pgbouncer import pgbouncer
 from tests.services.postgres import Postgres
 
+pytestmark = pytest.mark.pgbouncer
+
 STATE = """select pg_backend_pid(),
   array(select name || '=' || setting from pg_settings where name <> 'application_name' order by 1),
   array(select name from pg_prepared_statements), array(select pg_listening_channels()),
@@ -85,7 +87,6 @@ async def test_a_pool_of_statements_is_refused(database):
         await PostgresBroker(pooled.dsn).database().connect("testing", {})
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("server", ["database", "database15"])
 def test_an_app_leaves_nothing_on_server_processes(request, server, caplog):
     handled = []
@@ -137,7 +138,6 @@ async def test_a_statement_has_our_settings_in_one_round_trip(database):
             assert not role._connection.is_in_transaction()
 
 
-@pytest.mark.soak
 async def test_the_direct_url_brings_notifications(database):
     with pgbouncer(database, "transaction") as pooled:
         async with kit(database, url=pooled.dsn, direct_url=database.dsn, poll=60) as on:
@@ -168,7 +168,6 @@ async def test_a_missing_or_wrong_direct_url_is_named(database):
                     pass
 
 
-@pytest.mark.soak
 async def test_a_pool_of_sessions_works(database: Postgres) -> None:
     handled: list[int] = []
 

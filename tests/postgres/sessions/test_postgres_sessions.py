@@ -40,6 +40,7 @@ async def _backends(on: Kit, condition: str = "true") -> dict[int, object]:
     return dict(map(tuple, rows))
 
 
+@pytest.mark.slow
 async def test_a_locked_table_costs_no_connections(on: Kit) -> None:
     """Each attempt gives up on the server, before the client does. So no backend is left that waits for the lock."""
     source = await on.open("q", source=Queue("q", lease=3600))  # a renewal would open its own session
@@ -99,7 +100,6 @@ create function public.coalesced(int, unknown_) returns int language sql as 'sel
 """
 
 
-@pytest.mark.soak
 @forms
 async def test_functions_of_a_hostile_schema_are_never_called(database: Postgres, form: Form) -> None:
     admin = await database.connect()
@@ -132,7 +132,6 @@ async def test_functions_of_a_hostile_schema_are_never_called(database: Postgres
         await look.close()
 
 
-@pytest.mark.soak
 @forms
 async def test_handlers_run_with_the_settings_of_their_role(database: Postgres, form: Form) -> None:
     settings = {
@@ -177,7 +176,6 @@ async def test_a_role_that_may_only_read_is_refused_at_the_start(database: Postg
             pytest.fail("it may not write")
 
 
-@pytest.mark.soak
 @forms
 @pytest.mark.parametrize("setting", ["transaction_timeout", "idle_in_transaction_session_timeout"])
 async def test_a_transaction_that_the_server_ended_is_a_failed_attempt(
@@ -208,7 +206,6 @@ async def _dead(database: Postgres) -> bool:
         return len(await (await connection.dead_letters("orders.dead")).list()) == 1
 
 
-@pytest.mark.soak
 async def test_too_few_connections_are_told_once_at_the_start(
     database: Postgres, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -237,7 +234,6 @@ def test_tables_that_share_a_slot_share_its_connections() -> None:
     assert [needed("all"), needed("all", shards=4), needed(None)] == [8 + 3, 8 + 6, 8 + 81]
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("kind", ["role", "database"])
 async def test_the_connection_limit_of_a_role_or_database_is_told(database: Postgres, kind: str) -> None:
     role, many = f"few_{database.database}", [Subscription("q", workers=20, transactional=True)]

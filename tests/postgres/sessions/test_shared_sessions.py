@@ -39,8 +39,7 @@ async def sessions_are(on, most):
     return await on.sql.fetchval(OURS) <= most
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("count", [40, pytest.param(500, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("count", [40, pytest.param(500, marks=pytest.mark.repetition)])
 async def test_subscribers_of_every_kind_share_eight_connections(database, count):
     handled, seen, sql = set(), set(), await database.connect()
 

@@ -18,7 +18,7 @@ from streamfw_postgres import Log
 from tests.helpers import eventually
 from tests.services.pgbouncer import pgbouncer
 
-pytestmark = pytest.mark.soak_for(server="database15")  # another version
+pytestmark = pytest.mark.cases("repetition", server="database15")  # another version
 
 LONG = 600.0
 PUBLISH = "select streamfw.publish('jobs', $1, key => 'a')"
@@ -256,7 +256,7 @@ async def test_a_claim_without_an_answer_is_returned(site):
     assert [one.attempt for one in await reader.receive(1, LONG, wait=LONG)] == [1]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_answered_requests_survive_a_kill_of_the_server(own_postgres, site):
     site.database = own_postgres.facts
     await site.database.administer("alter system set wal_writer_delay = '10s'")
@@ -270,6 +270,7 @@ async def test_answered_requests_survive_a_kill_of_the_server(own_postgres, site
     assert await take(await site.reader()) == ["a2"]
 
 
+@pytest.mark.pgbouncer
 @pytest.mark.parametrize("server", ["database", "database15"])
 async def test_behind_a_transaction_pooler_with_a_strict_role(server, request, site):
     database = await asyncio.to_thread(request.getfixturevalue, server)

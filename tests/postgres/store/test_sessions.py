@@ -55,7 +55,7 @@ def handler_of(kind, work, **options):
     return subscriber("orders", **{"transactional": True, **options})(in_thread if "def" in kind else in_loop)
 
 
-@pytest.mark.soak_for(form="lease")
+@pytest.mark.cases("repetition", form="lease")
 @pytest.mark.parametrize(("commit", "form"), [(None, "rowlock"), (SharedCommit(4, 600), "lease")])
 @pytest.mark.parametrize("kind", KINDS)
 async def test_rows_marks_and_publishes_commit_together(shop, kind, commit, form, caplog):

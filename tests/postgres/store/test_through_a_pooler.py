@@ -19,6 +19,7 @@ union all select name, setting from pg_settings where source = 'session'
   and (name, setting) <> ('transaction_isolation', 'read committed')"""
 
 
+@pytest.mark.pgbouncer
 @pytest.mark.parametrize("commit", [None, SharedCommit(4)])
 @pytest.mark.parametrize("kind", ["plain", "async", "def"])
 async def test_each_effect_happens_once_and_nothing_stays_on_the_server(shop, kind, commit):

@@ -22,7 +22,6 @@ def broker(migrated: None, database: Postgres) -> PostgresBroker:
     return PostgresBroker(database.dsn)
 
 
-@pytest.mark.soak
 async def test_one_of_many_at_once_is_new(broker: PostgresBroker) -> None:
     apps = [App(broker=broker) for _ in range(4)]
     async with apps[0].running(), apps[1].running(), apps[2].running(), apps[3].running():
@@ -121,7 +120,6 @@ async def test_keys_of_finished_messages_are_removed(
             await connection.close()
 
 
-@pytest.mark.soak
 async def test_without_its_migration_only_unique_messages_are_refused(database: Postgres) -> None:
     broker = PostgresBroker(database.dsn)
     await migrate(broker)
@@ -140,7 +138,6 @@ async def test_without_its_migration_only_unique_messages_are_refused(database: 
         await connection.close()
 
 
-@pytest.mark.soak
 async def test_a_message_behind_a_retry_does_not_move_its_hold(broker: PostgresBroker, database: Postgres) -> None:
     @subscriber("q", ordered_by="key")
     async def fail(number: int) -> Retry:

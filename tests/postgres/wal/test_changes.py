@@ -30,7 +30,7 @@ from .kit import Order, app_of
 
 pytestmark = [
     pytest.mark.usefixtures("migrated"),
-    pytest.mark.soak_for(server="database15"),  # another version
+    pytest.mark.cases("repetition", server="database15"),  # another version
 ]
 
 
@@ -129,7 +129,6 @@ insert into shop.everything values (1, null, 1.5000000001, 0.1, true, 'old', '01
     )
 
 
-@pytest.mark.soak
 async def test_another_process_takes_over(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     seen: list[tuple[str, int]] = []
 
@@ -155,7 +154,6 @@ async def test_another_process_takes_over(server: Postgres, sql: asyncpg.Connect
     assert seen[100:] == [("first", number) for number in range(101, 201)]
 
 
-@pytest.mark.soak
 async def test_processes_that_create_the_slot_together(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     seen: list[int] = []
 
@@ -172,7 +170,6 @@ async def test_processes_that_create_the_slot_together(server: Postgres, sql: as
         await eventually(lambda: seen == [1])
 
 
-@pytest.mark.soak
 async def test_a_lost_connection_repeats_nothing(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     """Changes that are here already are not taken again."""
     seen: Counter[int] = Counter()
@@ -194,7 +191,6 @@ async def test_a_lost_connection_repeats_nothing(server: Postgres, sql: asyncpg.
     assert set(seen.values()) == {1}
 
 
-@pytest.mark.soak
 async def test_what_is_not_settled_comes_again(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     """A whole transaction, because its end confirms it."""
     seen: list[int] = []
@@ -216,7 +212,6 @@ async def test_what_is_not_settled_comes_again(server: Postgres, sql: asyncpg.Co
         await eventually(lambda: sorted(seen) == [6, 7, 8])
 
 
-@pytest.mark.soak
 async def test_effects_in_the_same_database_happen_once(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     await sql.execute("create table shipped (id int)")
     await migrate(PostgresBroker(server.dsn))
@@ -238,7 +233,7 @@ async def test_effects_in_the_same_database_happen_once(server: Postgres, sql: a
         await eventually(shipped)
 
 
-@pytest.mark.soak
+@pytest.mark.repetition
 async def test_nothing_is_confirmed_before_it_was_handled(
     server: Postgres, sql: asyncpg.Connection[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -335,7 +330,7 @@ async def test_a_publication_of_some_rows_and_columns(server: Postgres, sql: asy
     assert seen == [{"id": 6}, {"id": 7}, {"id": 8}]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_large_transaction_waits_outside(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     """Far larger than what may wait in the process."""
     seen = 0
@@ -351,7 +346,6 @@ async def test_a_large_transaction_waits_outside(server: Postgres, sql: asyncpg.
         await eventually(lambda: seen == 60_000, 60)
 
 
-@pytest.mark.soak
 async def test_two_tables_of_one_slot(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     seen: list[tuple[str, int]] = []
     slot = f"{server.database}_both"
@@ -388,6 +382,7 @@ async def until_the_slot_has_caught_up(sql):
     await eventually(lambda: sql.fetchval(passed, written))
 
 
+@pytest.mark.slow
 async def test_messages_without_a_table(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     """They belong to the transaction, and come in order with the changes of tables."""
     seen: list[Any] = []
@@ -486,7 +481,6 @@ async def test_a_table_that_was_created_again_stops_the_app(
         await run()
 
 
-@pytest.mark.soak
 async def test_nobody_reads_on_while_a_handler_of_a_living_process_runs(
     server: Postgres, sql: asyncpg.Connection[Any]
 ) -> None:
@@ -519,7 +513,7 @@ async def test_nobody_reads_on_while_a_handler_of_a_living_process_runs(
     assert seen == [("first", order) for order in range(1, 7)]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_handler_of_a_lost_change_settles_no_other_one(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     """Changes come again when another subscriber of the slot was paused, while the first handler still runs."""
     seen: list[int] = []
@@ -583,7 +577,7 @@ async def test_a_slot_that_was_dropped_is_no_secret(
         assert "was created again: its subscribers have missed all changes" in caplog.text
 
 
-@pytest.mark.soak
+@pytest.mark.repetition
 async def test_an_idle_slot_does_not_hold_back_the_log(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     @subscriber(Wal("orders"))
     async def handle(order: Order) -> None: ...
@@ -672,6 +666,7 @@ insert into parted values (1, 'a'), (11, 'b')""")
         await eventually(lambda: sorted(seen) == [1, 2, 11, 12])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("shards", "turns"), [(1, 0), (3, 0), (3, 3)])
 async def test_a_process_that_was_suspended_begins_nothing_old(
     server: Postgres, sql: asyncpg.Connection[Any], monkeypatch: pytest.MonkeyPatch, shards: int, turns: int
@@ -702,7 +697,6 @@ async def test_a_process_that_was_suspended_begins_nothing_old(
     assert max(seen.values()) <= 2
 
 
-@pytest.mark.soak
 async def test_no_limited_handler_begins_while_another_process_may_have_the_slot(server, sql):
     begun = []
     may_end = asyncio.Event()

@@ -15,14 +15,13 @@ from tests.helpers import eventually, pumps_of
 from .kit import Order, app_of
 from .mirrors import Follower, caught_up, drop_slots, made, newest
 
-pytestmark = pytest.mark.soak_for(server="database15")  # another version
+pytestmark = pytest.mark.cases("repetition", server="database15")  # another version
 
 TEN = "insert into orders select g, 'tea' from generate_series(1, 10) g"
 TEXTS = f"""create table t (id int primary key, n int, big text);
 insert into t select g, 0, {LARGE.format(150)} from generate_series(1, 40) g"""
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("by_hand", [False, True])
 async def test_a_new_slot_starts_the_copy_again(server, sql, by_hand):
     await sql.execute(TEN)
@@ -100,6 +99,7 @@ async def test_rows_that_change_while_their_chunk_is_read(server, sql, monkeypat
     assert last == {row["id"]: dict(row) for row in await sql.fetch("table t")} | {40: None}
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_standbys_and_a_crash(own_postgres, caplog, monkeypatch):
     """A copy does not overwrite a commit that waits for its standby, and a crash does not repeat the copy."""

@@ -18,11 +18,10 @@ from tests.services.postgres import Postgres
 
 from .kit import Order, app_of
 
-pytestmark = pytest.mark.soak_for(server="database15")  # another version
+pytestmark = pytest.mark.cases("repetition", server="database15")  # another version
 
 
-@pytest.mark.soak
-@pytest.mark.soak_for(identity="using index by_item")  # another driver or path
+@pytest.mark.cases("repetition", identity="using index by_item")  # another driver or path
 @pytest.mark.parametrize("identity", ["default", "full", "using index by_item"])
 async def test_rows_that_exist_come_before_their_changes(
     server: Postgres, sql: asyncpg.Connection[Any], identity: str
@@ -62,7 +61,7 @@ async def test_rows_that_exist_come_before_their_changes(
     assert operations["snapshot"] == before
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_copy_goes_on_while_there_are_always_changes(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     copied = 0
     going = True

@@ -17,8 +17,8 @@ from streamfw_postgres.outbox import slot_health
 from tests.helpers import eventually
 from tests.services.postgres import Postgres
 
-# Only in the soak: another version.
-pytestmark = pytest.mark.soak_for(server="database15")
+# Only in the matrix: another version.
+pytestmark = pytest.mark.cases("repetition", server="database15")
 
 QUICK = Backoff(first=0.01, max=0.1)
 
@@ -31,7 +31,6 @@ def _brokers(server: Postgres) -> dict[str, Any]:
     return {"default": "memory://", "db": PostgresBroker(server.dsn, auto_migrate=True)}
 
 
-@pytest.mark.soak
 async def test_messages_are_sent_after_the_commit(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     received: list[Message] = []
 
@@ -110,7 +109,6 @@ async def test_a_named_slot_that_is_dropped_under_an_app_that_only_publishes(
             await web.publish("placed", 2)
 
 
-@pytest.mark.soak
 async def test_no_commit_is_behind_the_slot_after_a_stop(database: Postgres) -> None:
     """``pg_upgrade`` demands that. A waiting message stays."""
     sql = await database.connect()

@@ -63,7 +63,6 @@ async def test_a_follower_asks_in_bulk_and_takes_over(readers, sql, mode, monkey
         assert not reader._stream.leisurely
 
 
-@pytest.mark.soak
 async def test_a_follower_passes_only_what_is_handled(readers, sql):
     """Among handled changes, one has no mark, one has that of another app, and one is claimed by a dead process."""
     row = "message_id like '%.' || $1::int - 1"
@@ -82,7 +81,6 @@ async def test_a_follower_passes_only_what_is_handled(readers, sql):
     assert sorted(seen) == [100, 200, 300]
 
 
-@pytest.mark.soak
 async def test_an_added_reader_overtakes_no_waiting_change(server, sql):
     seen = []
 
@@ -103,7 +101,6 @@ async def test_an_added_reader_overtakes_no_waiting_change(server, sql):
     assert seen == ["handled", "waiting", "new"]
 
 
-@pytest.mark.soak
 async def test_a_numbered_slot_with_another_publication_is_no_sibling(server, sql):
     seen, name = [], server.database
 

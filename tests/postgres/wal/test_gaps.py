@@ -22,9 +22,11 @@ from tests.services.postgres_pair import BEFORE_UPGRADE, pair
 
 from .mirrors import Follower, drop_slots, made, newest
 
+pytestmark = pytest.mark.slow
+
 TABLE = "create table orders (id int primary key, item text)"
 SLOT = "streamfw_shop__orders"
-soak = partial(pytest.param, marks=pytest.mark.soak)
+repetition = partial(pytest.param, marks=pytest.mark.repetition)
 
 
 @pytest.fixture(autouse=True)
@@ -88,7 +90,7 @@ def warned(caplog):
 
 
 @newest
-@pytest.mark.parametrize("form", ["capture", soak("shards"), soak("outbox")])
+@pytest.mark.parametrize("form", ["capture", repetition("shards"), repetition("outbox")])
 async def test_a_gap_outlasts_restarts_until_it_is_accepted(server, sql, command, form):
     name = server.database
 
@@ -140,7 +142,6 @@ async def test_the_records_of_an_earlier_release(server, sql, caplog):
     assert ["was out of it" in reason for reason in await shop.gaps()] == [True]
 
 
-@pytest.mark.soak
 @newest
 async def test_status_shows_the_backlog_in_the_log(server, sql, command):
     shop = Shop(server.dsn, server.database)
@@ -157,14 +158,14 @@ async def test_status_shows_the_backlog_in_the_log(server, sql, command):
         await visitor.sees(f"/queue?name=orders&group={server.database}", "has a gap", "Behind in the log")
 
 
-@pytest.mark.soak
+@pytest.mark.repetition
 @pytest.mark.parametrize(
     ("case", "reported"),
     [
         ("lost under two processes", "is not the one that was read before"),
-        soak("lost while stopped", "may have lost changes"),
-        soak("planned under two processes", None),
-        soak("held back while stopped", None),
+        repetition("lost while stopped", "may have lost changes"),
+        repetition("planned under two processes", None),
+        repetition("held back while stopped", None),
     ],
 )
 async def test_a_failover_is_a_gap_unless_it_has_lost_nothing(case, reported):
@@ -192,7 +193,7 @@ async def test_a_failover_is_a_gap_unless_it_has_lost_nothing(case, reported):
         assert [reported in reason for reason in await shop.gaps()] == ([True] if reported else [])
 
 
-@pytest.mark.parametrize("way", ["cut off", soak("paused"), soak("awaited")])
+@pytest.mark.parametrize("way", ["cut off", repetition("paused"), repetition("awaited")])
 async def test_changes_that_wait_for_a_standby_are_a_stall(way, command, monkeypatch):
     looks, look = [], reader.StandbyLag.look
 
@@ -263,7 +264,7 @@ async def upgrade_at_rest(servers):
     await servers.upgrade()
 
 
-@pytest.mark.parametrize("case", ["stopped", soak("running"), soak("stopped, and a crash")])
+@pytest.mark.parametrize("case", ["stopped", repetition("running"), repetition("stopped, and a crash")])
 async def test_an_upgrade_that_keeps_the_slot_is_no_gap(case, caplog):
     async with pair(BEFORE_UPGRADE) as servers:
         await servers.primary.execute(f"{TABLE}; insert into orders values (1)")
@@ -291,7 +292,7 @@ async def test_an_upgrade_that_keeps_the_slot_is_no_gap(case, caplog):
         assert not [text for text in warned(caplog) if "gap" in text or "missed" in text or "cop" in text]
 
 
-@pytest.mark.soak
+@pytest.mark.repetition
 @pytest.mark.parametrize("by_hand", [False, True])
 async def test_an_upgrade_without_the_slot_is_a_gap(by_hand):
     async with pair(BEFORE_UPGRADE) as servers:
@@ -309,7 +310,6 @@ async def test_an_upgrade_without_the_slot_is_a_gap(by_hand):
             assert "pg_upgrade has not kept the slot" in str(app.health())
 
 
-@pytest.mark.soak
 async def test_a_table_is_added_in_the_first_start_after_an_upgrade():
     async with pair(BEFORE_UPGRADE, settings={"autovacuum": "off"}) as servers:
         await servers.primary.execute(f"{TABLE}; create table items (id int primary key)")
@@ -325,7 +325,7 @@ async def test_a_table_is_added_in_the_first_start_after_an_upgrade():
         assert await Shop(servers.url).gaps() == []
 
 
-@pytest.mark.soak_for(new_timeline=False)
+@pytest.mark.cases("repetition", new_timeline=False)
 @pytest.mark.parametrize("new_timeline", [True, False])
 async def test_a_standby_that_is_ahead_of_its_restored_primary(new_timeline):
     async with pair() as servers:
@@ -350,7 +350,7 @@ async def test_a_standby_that_is_ahead_of_its_restored_primary(new_timeline):
             await eventually(lambda: complains(app), 60)
 
 
-@pytest.mark.soak_for(setup=["recipe", "log_host, running"])
+@pytest.mark.cases("repetition", setup=["recipe", "log_host, running"])
 @pytest.mark.parametrize("setup", ["recipe", "log_host", "log_host, running"])
 async def test_a_restore_after_a_harmless_failover_is_a_gap(setup):
     async with pair() as servers:
@@ -395,7 +395,7 @@ async def move_the_slot(server):
     await eventually(has_moved, 60)
 
 
-@pytest.mark.soak
+@pytest.mark.repetition
 @pytest.mark.parametrize("event", ["crash", "failover", "crash, and a new slot"])
 async def test_a_restart_after_a_recovery_keeps_the_slot(event):
     async with pair() as servers:
@@ -424,7 +424,6 @@ async def test_a_restart_after_a_recovery_keeps_the_slot(event):
         assert (await servers.primary.fetchval(copy) != started) == is_new
 
 
-@pytest.mark.soak
 @newest
 async def test_another_owner_of_the_publication_is_no_gap(server, sql):
     follower, shop = Follower(server), Shop(server.dsn, server.database)
@@ -439,7 +438,6 @@ async def test_another_owner_of_the_publication_is_no_gap(server, sql):
     assert ["it was altered" in reason for reason in await shop.gaps()] == [True]
 
 
-@pytest.mark.soak
 async def test_a_commit_between_two_open_transactions_waits_for_the_standby():
     """It moves neither end of the primary's snapshot."""
     async with pair() as servers:

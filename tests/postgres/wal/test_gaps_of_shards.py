@@ -14,7 +14,7 @@ SLOTS = "select array(select slot_name from pg_replication_slots where database 
 WITH_GAP = "select array(select slot from streamfw.slot_record where gaps <> '{}' order by 1)"
 
 
-@pytest.mark.soak_for(ending=["-shop", "_with_such_a_long_name_that_its_slots_are_cut_off"])
+@pytest.mark.cases("repetition", ending=["-shop", "_with_such_a_long_name_that_its_slots_are_cut_off"])
 @newest
 @pytest.mark.parametrize("ending", ["", "-shop", "_with_such_a_long_name_that_its_slots_are_cut_off"])
 async def test_accepting_includes_the_other_shards_and_no_other_slot(server, sql, command, ending):
@@ -29,7 +29,6 @@ async def test_accepting_includes_the_other_shards_and_no_other_slot(server, sql
     assert await sql.fetchval(WITH_GAP) == [theirs]
 
 
-@pytest.mark.soak
 @newest
 async def test_subscribers_whose_slots_look_alike_keep_their_gaps(server, sql, command):
     shop, other = (Shop(server.dsn, f"{server.database}{mark}shop") for mark in "-.")

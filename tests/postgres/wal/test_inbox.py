@@ -1,7 +1,5 @@
 """Changes keep apart under an inbox."""
 
-import pytest
-
 from streamfw import subscriber
 from streamfw.inbox import Inbox
 from streamfw_postgres import Wal
@@ -10,7 +8,6 @@ from tests.helpers import eventually
 from .kit import Order, app_of
 
 
-@pytest.mark.soak
 async def test_a_table_and_its_slot_that_are_created_again(server, sql):
     seen = []
     slots = "from pg_replication_slots where database = current_database()"

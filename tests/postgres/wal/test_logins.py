@@ -47,7 +47,7 @@ async def test_a_narrow_role_whose_password_rotates_over_bound_tls(server, sql, 
         await eventually(lambda: seen == {1, 2} and app.health().ok, 60)
 
 
-@pytest.mark.soak
+@pytest.mark.pgbouncer
 @newest
 async def test_the_log_is_read_past_a_pooler(server, sql):
     await sql.execute("insert into orders values (1, 'tea')")

@@ -31,6 +31,7 @@ def warned(caplog):
     return [one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING]
 
 
+@pytest.mark.slow
 async def test_a_restore_under_a_running_reader(own_postgres, caplog):
     """With messages, which an outbox emits too. Then a slot that an earlier release has moved beyond the end."""
     seen, admin = [], Admin(own_postgres.facts)
@@ -71,6 +72,7 @@ async def test_a_restore_under_a_running_reader(own_postgres, caplog):
     admin.close()
 
 
+@pytest.mark.slow
 async def test_another_cluster_under_the_same_address(own_postgres, services_directory, caplog):
     """It has a slot of the same name, and has written past our position. Then it crashes, which misses nothing."""
     follower, admin = Follower(own_postgres.facts), Admin(own_postgres.facts)
@@ -132,8 +134,7 @@ async def test_an_inbox_tells_changes_at_one_position_apart(store, database, tmp
     assert new == [True, False, True, False, True, False]
 
 
-@pytest.mark.soak
-@pytest.mark.soak_for(server="database15")
+@pytest.mark.cases("repetition", server="database15")
 @pytest.mark.parametrize("by_schema", [False, True])
 async def test_a_table_that_left_its_publication_is_reported_once(server, sql, caplog, by_schema):
     what = "tables in schema shop" if by_schema else "table shop.orders"
@@ -151,7 +152,6 @@ async def test_a_table_that_left_its_publication_is_reported_once(server, sql, c
     assert "table shop.orders was out of it" in text
 
 
-@pytest.mark.soak
 @newest
 async def test_a_new_slot_for_a_publication_of_the_user_is_reported(server, sql, caplog):
     await sql.execute("create publication p for table orders")
@@ -163,7 +163,6 @@ async def test_a_new_slot_for_a_publication_of_the_user_is_reported(server, sql,
     assert ["seems to be new" in text for text in warned(caplog)] == [True]
 
 
-@pytest.mark.soak
 @newest
 async def test_the_tables_of_an_earlier_release_need_no_migration(server, sql, caplog, monkeypatch):
     monkeypatch.setattr(reader, "_STATUS", 0.05)
@@ -234,7 +233,6 @@ async def test_a_fan_out_does_not_try_a_dead_letter_again(server, sql, mode):
     assert tried in (["dead", "good"], ["dead", "dead", "good"])
 
 
-@pytest.mark.soak
 @newest
 @pytest.mark.parametrize("state", ["42501", "53100"])
 async def test_a_record_that_cannot_be_written_does_not_stop_the_reader(server, sql, caplog, state):

@@ -60,7 +60,6 @@ async def test_advice_leads_to_working_writes(server, sql, caplog, table, said, 
     assert [change.operation for change in follower.seen] == ["insert", "update", "delete"]
 
 
-@pytest.mark.soak
 @newest
 async def test_advice_for_a_publication_that_lacks_a_table_and_generated_columns(server, sql):
     await sql.execute(f"create table t (id int, v int, {STORED}); create publication p")
@@ -150,7 +149,6 @@ async def test_another_table_in_our_publication(server, sql, skip):
     assert follower.ids == [1]
 
 
-@pytest.mark.soak
 async def test_a_publication_of_all_tables(server, sql):
     await sql.execute("create table t (id int primary key, v int)")
     await server.administer("create publication p for all tables")
@@ -183,7 +181,6 @@ async def test_a_table_that_was_swapped(server, sql, snapshot):
         await eventually(lambda: {*follower.ids} == ({1, 2} if snapshot else {2}))
 
 
-@pytest.mark.soak
 @newest
 async def test_a_column_that_was_restored(server, sql):
     seen, letters = [], []

@@ -13,6 +13,8 @@ from tests.services.postgres import NEWEST, own
 
 from .mirrors import Follower, drop_slots, newest
 
+pytestmark = pytest.mark.slow
+
 NAMES = list(optional_facts._FACTS)
 SIGNATURE = "select pg_get_function_arguments(oid), pg_get_function_result(oid) from pg_proc where proname = $1"
 
@@ -38,8 +40,8 @@ async def refuse(server, names, how):
         await admin.close()
 
 
-CASES = [(NAMES, "raises"), pytest.param(NAMES, "revoked", marks=pytest.mark.soak)]
-CASES += [pytest.param([name], "revoked", marks=pytest.mark.soak) for name in NAMES]
+CASES = [(NAMES, "raises"), pytest.param(NAMES, "revoked", marks=pytest.mark.repetition)]
+CASES += [pytest.param([name], "revoked", marks=pytest.mark.repetition) for name in NAMES]
 
 
 @newest
@@ -107,7 +109,6 @@ async def test_a_new_slot_is_a_gap_as_long_as_one_fact_shows_it(server, migrated
     assert "seems to be new" in await sql.fetchval("select gaps::text from streamfw.slot_record")
 
 
-@pytest.mark.soak
 async def test_a_crash_is_no_gap_if_the_server_does_not_tell_its_recovery(services_directory):
     with own(NEWEST, services_directory) as node:
         server = node.facts

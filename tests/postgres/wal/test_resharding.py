@@ -107,7 +107,7 @@ async def _until_refused(app):
 @pytest.mark.timeout(150)
 @pytest.mark.parametrize(
     ("server", "counts"),
-    [("database15", (1, 3, 2)), pytest.param("database", (4, 2, 5, 1, 2), marks=pytest.mark.soak)],
+    [("database15", (1, 3, 2)), pytest.param("database", (4, 2, 5, 1, 2), marks=pytest.mark.repetition)],
     indirect=["server"],
 )
 async def test_a_rolling_deployment_under_steady_writes(server, sql, counts):
@@ -204,7 +204,8 @@ async def test_refusals(server, sql):
     assert await _has_slots(sql, 1)
 
 
-@pytest.mark.soak_for(before=3)
+@pytest.mark.slow
+@pytest.mark.cases("repetition", before=3)
 @pytest.mark.timeout(240)
 @newest
 @pytest.mark.parametrize(("before", "after"), [(1, 3), (3, 2)])
@@ -234,7 +235,7 @@ async def test_the_command_may_end_at_each_statement(server, sql, monkeypatch, b
     assert statements > 10 and not await _gaps(sql)
 
 
-@pytest.mark.soak
+@pytest.mark.repetition
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("way", ["log_host", "failover", "crash"])
 async def test_with_a_standby(way):
@@ -280,7 +281,7 @@ async def test_with_a_standby(way):
         assert not await _gaps(servers.primary)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @newest
 async def test_the_commands(server, sql, tmp_path):
     async def run(*arguments):

@@ -22,7 +22,7 @@ from .kit import Order, app_of
 
 pytestmark = [
     pytest.mark.usefixtures("migrated"),
-    pytest.mark.soak_for(server="database15"),  # another version
+    pytest.mark.cases("repetition", server="database15"),  # another version
 ]
 
 SHARDS = 4
@@ -39,6 +39,7 @@ def _difference(found: list[str], expected: list[str]) -> str:
     return f"missing {missing[:5]}, {len(found) - len(set(found))} twice, at {place}: {found[place : place + 8]}"
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(150)
 async def test_processes_share_the_changes_of_a_table(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     """More of them join while rows change. Every change is handled once, and those of a row in order. When they leave,
@@ -87,7 +88,7 @@ async def test_processes_share_the_changes_of_a_table(server: Postgres, sql: asy
         await eventually(lambda: all(seen[row][-1:] == ["deleted"] for row in rows), 30)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_process_with_its_share_does_not_ask_for_other_shards(server, sql, monkeypatch):
     def member():
         @subscriber(Wal("orders", shards=SHARDS))
@@ -110,7 +111,6 @@ async def test_a_process_with_its_share_does_not_ask_for_other_shards(server, sq
         await eventually(rests)
 
 
-@pytest.mark.soak
 @pytest.mark.timeout(150)
 async def test_a_paused_subscriber_leaves_its_shards_to_others(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     def member() -> App:
@@ -189,7 +189,6 @@ async def test_a_key_that_cannot_be_divided(server: Postgres, sql: asyncpg.Conne
             pass
 
 
-@pytest.mark.soak
 async def test_existing_rows_of_all_shards(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     copy: dict[int, str] = {}
     operations: list[str] = []

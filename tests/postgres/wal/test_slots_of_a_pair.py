@@ -25,7 +25,7 @@ from tests.services.postgres_pair import BEFORE_UPGRADE, Node, Pair, UpgradeRefu
 
 from .kit import Order
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 PAGE = Path(__file__).parents[3] / "docs/failover.md"
 TABLE = "create table orders (id int primary key, item text not null)"
 SLOT = "outbox"
@@ -215,7 +215,7 @@ async def test_a_log_host_that_is_no_standby_of_the_url() -> None:
             await eventually(lambda: shop.messages == {1})
 
 
-@pytest.mark.soak
+@pytest.mark.long
 async def test_a_new_slot_on_a_standby_does_not_wait_for_ever() -> None:
     """Also for a plain user, who may not ask an idle primary to list its transactions."""
     async with pair(settings={"autovacuum": "off"}) as servers:
@@ -232,13 +232,11 @@ async def test_a_new_slot_on_a_standby_does_not_wait_for_ever() -> None:
             await servers.standby.execute("select pg_drop_replication_slot($1)", SLOT)
 
 
-@pytest.mark.soak
 async def test_a_server_without_wal_senders(tmp_path: Path) -> None:
     with own(NEWEST, tmp_path, settings={"max_wal_senders": "0"}) as server:
         await refused(Shop(server.facts.dsn).worker(tables=False), "max_wal_senders is 0")
 
 
-@pytest.mark.soak
 async def test_a_relay_without_log_host_serves_a_publisher_with_it() -> None:
     async with pair() as servers:
         shop = Shop(servers.primary.facts.dsn)
@@ -250,13 +248,14 @@ async def test_a_relay_without_log_host_serves_a_publisher_with_it() -> None:
                 assert web.health().ok
 
 
-@pytest.mark.soak
+@pytest.mark.postgres15
+@pytest.mark.repetition
 @pytest.mark.parametrize(
     ("kind", "setting"),
     [
         (OLDEST, "max_slot_wal_keep_size"),
-        pytest.param(NEWEST, "max_slot_wal_keep_size", marks=pytest.mark.soak),
-        pytest.param(NEWEST, "idle_replication_slot_timeout", marks=pytest.mark.soak),
+        pytest.param(NEWEST, "max_slot_wal_keep_size", marks=pytest.mark.repetition),
+        pytest.param(NEWEST, "idle_replication_slot_timeout", marks=pytest.mark.repetition),
     ],
 )
 async def test_a_lost_slot_refuses_messages_with_its_reason(kind: Kind, setting: str) -> None:
@@ -281,7 +280,6 @@ async def test_a_lost_slot_refuses_messages_with_its_reason(kind: Kind, setting:
         await refused(shop.worker(tables=False), setting)
 
 
-@pytest.mark.soak
 async def test_pg_upgrade_accepts_the_slots_after_a_stop() -> None:
     async with pair(BEFORE_UPGRADE, settings={"autovacuum": "off"}) as servers:
         primary, shop = servers.primary, Shop(servers.primary.facts.dsn)
@@ -297,7 +295,6 @@ async def test_pg_upgrade_accepts_the_slots_after_a_stop() -> None:
             await eventually(lambda: shop.rows == shop.messages == {1, 2})
 
 
-@pytest.mark.soak
 async def test_the_command_before_an_upgrade_passes_other_writes_and_no_change() -> None:
     async with pair(BEFORE_UPGRADE, settings={"autovacuum": "off", "synchronous_commit": "off"}) as servers:
         primary, shop = servers.primary, Shop(servers.primary.facts.dsn)

@@ -21,10 +21,9 @@ from .kit import Order
 from .test_gaps import command as command
 from .test_slots_of_a_pair import TABLE, Shop
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("awaited", ["standby", "gone"])
 async def test_the_primary_restarts_while_its_readers_wait_for_a_standby(awaited: str) -> None:
     async with pair() as servers:
@@ -68,7 +67,6 @@ async def test_an_outbox_refuses_messages_before_its_first_slot_although_the_sta
             await eventually(lambda: shop.messages == {1, 2})
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("silently", [False, True])
 async def test_preparing_the_log_does_not_wait_for_a_standby(
     silently: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch

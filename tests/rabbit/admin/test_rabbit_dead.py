@@ -26,7 +26,7 @@ from tests.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, out
 from tests.rabbit.rabbit_kit import TransportName, rig
 from tests.services.rabbit import Rabbit
 
-pytestmark = pytest.mark.soak_for(transport="aiormq")  # the fallback transport
+pytestmark = pytest.mark.cases("repetition", transport="aiormq")  # the fallback transport
 
 
 def letter(dead: str, name: str, group: str, body: bytes = b"x", **options: Any) -> Outgoing:
@@ -43,7 +43,6 @@ async def test_a_stream_has_no_dead_letters_to_take(connection: RabbitConnection
     assert (connection.consuming.connects, connection.publishing.connects) == (1, 1)
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("part", ["message properties", "header table"])
 async def test_a_letter_that_cannot_be_read_stops_nobody(
     connection: RabbitConnection, rabbit: Rabbit, other: Raw, part: str
@@ -110,7 +109,6 @@ async def kept(connection: RabbitConnection, other: Raw, count: int, **options: 
         yield dead
 
 
-@pytest.mark.soak
 async def test_dead_letters_are_kept_until_a_group_subscribes(connection: RabbitConnection, other: Raw) -> None:
     async with kept(connection, other, 250, key="k", headers={"tenant": "a"}) as dead:
         async with member(connection, dead, "first") as first:
@@ -140,7 +138,6 @@ async def test_taking_over_does_not_take_a_round_trip_a_letter(
         assert written.count("get") == 6, "three pages of 32, one of 4, and twice that there are no more"
 
 
-@pytest.mark.soak
 async def test_who_leaves_while_it_takes_over_leaves_each_letter_once_and_in_order(
     connection: RabbitConnection, other: Raw, written: list[str]
 ) -> None:
@@ -155,7 +152,6 @@ async def test_who_leaves_while_it_takes_over_leaves_each_letter_once_and_in_ord
         await other.left(dead, 0)
 
 
-@pytest.mark.soak
 async def test_a_name_whose_last_group_is_withdrawn(connection: RabbitConnection, other: Raw) -> None:
     name = new_name()
     async with member(connection, name, dead_letter=f"{name}.dead"):
@@ -194,7 +190,6 @@ async def test_taking_over_is_tried_again(connection: RabbitConnection, rabbit: 
         await other.left(f"{name}.dead", 0)
 
 
-@pytest.mark.soak
 async def test_somebody_elses_exchange_keeps_no_dead_letters(connection: RabbitConnection, other: Raw) -> None:
     """As a name it will do; as a dead letter it is refused, because it would lose what no group takes."""
     name = new_name()
@@ -242,7 +237,6 @@ async def test_what_the_server_put_aside_tells_why_and_goes_back(connection: Rab
         await taker.acknowledge([delivery])
 
 
-@pytest.mark.soak
 async def test_who_kills_its_process_each_time_ends_as_a_dead_letter(connection: RabbitConnection, other: Raw) -> None:
     name = new_name()
     dead = f"{name}.dead"
@@ -276,7 +270,6 @@ async def other_get(channel: AbstractChannel, queue: str) -> DeliveredMessage | 
 # ---------------------------------------------------------------------- what a person does
 
 
-@pytest.mark.soak
 async def test_listing_takes_nothing_away_and_keeps_the_order(connection: RabbitConnection, other: Raw) -> None:
     name = new_name()
     dead = f"{name}.dead"
@@ -340,7 +333,6 @@ async def test_a_queue_that_goes_while_it_is_looked_at(connection: RabbitConnect
         await look()
 
 
-@pytest.mark.soak
 async def test_letters_of_a_queue_and_of_a_group_go_back_where_they_came_from(connection: RabbitConnection) -> None:
     source = RabbitQueue(new_name("queue"), exchange=Exchange(new_name("events")), bind="#")
     name, dead = new_name(), new_name("dead")

@@ -23,8 +23,8 @@ from tests.rabbit.rabbit_kit import Tap, TransportName, ended, publish, rig, sen
 from tests.services.proxy import Proxy
 from tests.services.rabbit import Rabbit
 
-# Only in the soak: the fallback transport.
-pytestmark = pytest.mark.soak_for(transport="aiormq")
+# Only in the matrix: the fallback transport.
+pytestmark = pytest.mark.cases("repetition", transport="aiormq")
 
 # ---------------------------------------------------------------------- messages
 
@@ -390,7 +390,6 @@ async def test_direct_reply_to(rabbit: Rabbit, transport: TransportName) -> None
         assert (answer.body, answer.properties.correlation_id, answer.consumer_tag) == (b"answer", "7", "replies")
 
 
-@pytest.mark.soak
 async def test_three_channels_calls_and_large_bodies_on_one_connection(
     rabbit: Rabbit, transport: TransportName
 ) -> None:
@@ -528,7 +527,6 @@ async def test_numbers_of_channels_are_used_again(
         assert (r.ends, len(r.ups)) == ([], 1)
 
 
-@pytest.mark.soak
 async def test_closing_at_once_loses_no_ack(rabbit: Rabbit, transport: TransportName) -> None:
     async with rig(rabbit, transport) as r:
         await r.queue()

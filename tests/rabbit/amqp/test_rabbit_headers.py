@@ -47,7 +47,6 @@ def over_the_wire(properties: Properties, server_sorts: bool = False) -> Propert
     return came
 
 
-@pytest.mark.soak
 @given(pairs, keys, st.booleans())
 def test_headers_come_out_as_they_went_in(headers: Pairs, key: str | None, server_sorts: bool) -> None:
     if any(is_reserved(name) for name, _ in headers):
@@ -137,7 +136,6 @@ trees: st.SearchStrategy[Any] = st.recursive(
 short = st.one_of(st.none(), st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=20))
 
 
-@pytest.mark.soak
 @given(st.dictionaries(names, trees, max_size=6), short, short, short)
 def test_whatever_others_write_can_be_put_aside(
     table: dict[str, Any], content_type: str | None, correlation_id: str | None, reply_to: str | None

@@ -28,8 +28,8 @@ from tests.rabbit.rabbit_kit import Rig, Tap, TransportName, ended, options, pub
 from tests.services.proxy import Proxy
 from tests.services.rabbit import OwnRabbit, Rabbit
 
-# Only in the soak: the fallback transport.
-pytestmark = pytest.mark.soak_for(transport="aiormq")
+# Only in the matrix: the fallback transport.
+pytestmark = pytest.mark.cases("repetition", transport="aiormq")
 
 
 @pytest.fixture
@@ -93,7 +93,6 @@ async def test_a_socket_that_is_cut(rabbit: Rabbit, transport: TransportName) ->
         assert await publish(await r.channel(confirms=True), "q", b"x") == [None]
 
 
-@pytest.mark.soak
 async def test_an_end_is_told_once_and_an_outage_ever_more_rarely(
     rabbit: Rabbit, transport: TransportName, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -133,7 +132,6 @@ async def test_an_end_is_told_once_and_an_outage_ever_more_rarely(
     assert sum(record.exc_info is not None for record in theirs) == 1
 
 
-@pytest.mark.soak
 async def test_a_peer_that_fell_silent(rabbit: Rabbit) -> None:
     """Its heartbeats do not come: an end after twice the time agreed on, and none before."""
     loop = asyncio.get_running_loop()
@@ -159,7 +157,6 @@ async def test_a_peer_that_fell_silent(rabbit: Rabbit) -> None:
                 await r.supervisor.connected(10)
 
 
-@pytest.mark.soak
 async def test_a_busy_connection_is_alive_to_the_library(rabbit: Rabbit, monkeypatch: pytest.MonkeyPatch) -> None:
     """It sees none of the frames that the lane takes, and ends a connection that it takes for dead. Here after 2 s."""
     monkeypatch.setattr(aiormq.Connection, "HEARTBEAT_GRACE_MULTIPLIER", 1)
@@ -496,7 +493,6 @@ async def test_what_may_close_a_connection_is_asked_on_one_of_its_own(
             assert (await channel.queue_declare("q", passive=True)).queue == "q"
 
 
-@pytest.mark.soak
 async def test_declarations_that_are_cancelled_break_off_no_call(
     rabbit: Rabbit, transport: TransportName, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -607,7 +603,6 @@ async def test_closing_a_blocked_connection(node: OwnRabbit) -> None:
             await asyncio.to_thread(node.alarm, False)
 
 
-@pytest.mark.soak
 async def test_a_node_that_is_restarted(node: OwnRabbit) -> None:
     """Both transports come back, and are consuming again."""
     async with rig(node.facts, "aiormq") as slow, rig(node.facts, "fast") as fast:

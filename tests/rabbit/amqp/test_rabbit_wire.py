@@ -274,7 +274,6 @@ def cut(stream: bytes, places: Iterable[int]) -> list[bytes]:
     return [stream[a:b] for a, b in itertools.pairwise(borders)]
 
 
-@pytest.mark.soak
 @settings(deadline=None, max_examples=100)
 @given(stream=streams(), places=st.lists(st.integers(0, 2**16), max_size=12))
 def test_any_stream_in_any_pieces_parses_as_by_the_library(stream: bytes, places: list[int]) -> None:
@@ -299,7 +298,6 @@ def long_stream() -> bytes:
     return b"".join(stream)
 
 
-@pytest.mark.soak
 async def test_a_stream_cut_at_every_byte() -> None:
     stream = long_stream()
     events, others = await by_the_library(stream)
@@ -403,7 +401,6 @@ def test_a_handshake_refused_is_read() -> None:
 # ---------------------------------------------------------------------- properties and tables
 
 
-@pytest.mark.soak
 @settings(deadline=None, max_examples=100)
 @given(table=tables(plain | st.floats(width=32, allow_nan=False)))
 def test_a_table_reads_as_by_the_library(table: dict[str, Any]) -> None:
@@ -411,7 +408,6 @@ def test_a_table_reads_as_by_the_library(table: dict[str, Any]) -> None:
     assert _tables.decode_table(data[4:]) == pamqp.decode.field_table(data)[1] == table
 
 
-@pytest.mark.soak
 @settings(deadline=None, max_examples=100)
 @given(table=tables(plain))
 def test_a_table_is_written_as_by_the_library(table: dict[str, Any]) -> None:
@@ -427,7 +423,6 @@ def _sorted(value: Any) -> Any:
     return [_sorted(item) for item in value] if isinstance(value, list) else value
 
 
-@pytest.mark.soak
 @settings(deadline=None, max_examples=100)
 @given(table=tables(plain | st.floats(allow_nan=False) | st.binary(max_size=30)))
 @example(table={"bytes that are text": b"text", "others": b"\xff\xfe", "float": 0.1})
@@ -474,7 +469,6 @@ def test_a_time_beyond_2106_is_milliseconds() -> None:
     assert _content.decode(b"\0\x40" + data[3:]).timestamp == 1_700_000_000.123
 
 
-@pytest.mark.soak
 @settings(deadline=None, max_examples=100)
 @given(properties=library_properties(tables(plain)))
 def test_properties_read_and_are_written_as_by_the_library(properties: amqp.Basic.Properties) -> None:
@@ -578,7 +572,6 @@ def test_properties_that_amqp_cannot_hold_are_refused(properties: Properties) ->
 # ---------------------------------------------------------------------- what we write
 
 
-@pytest.mark.soak
 @settings(deadline=None, max_examples=100)
 @given(
     body=bodies,
@@ -602,7 +595,6 @@ def test_a_publish_is_written_as_by_the_library(
     assert written == expected
 
 
-@pytest.mark.soak
 @settings(deadline=None)
 @given(
     # A real frame has room for every id, and this small one does not.

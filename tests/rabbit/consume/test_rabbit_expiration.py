@@ -16,7 +16,6 @@ from tests.rabbit.rabbit_broker_kit import Raw, new_name
 from tests.services.rabbit import Rabbit
 
 
-@pytest.mark.soak
 async def test_the_expiration_outlasts_a_retry_and_not_a_requeue(
     rabbit: Rabbit, other: Raw, caplog: pytest.LogCaptureFixture
 ) -> None:

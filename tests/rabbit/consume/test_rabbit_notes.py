@@ -25,8 +25,8 @@ from tests.rabbit.consume.test_rabbit_source import lose_the_data
 from tests.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, outgoing, send
 from tests.services.rabbit import Rabbit
 
-# Only in the soak: the fallback transport.
-pytestmark = pytest.mark.soak_for(transport="aiormq")
+# Only in the matrix: the fallback transport.
+pytestmark = pytest.mark.cases("repetition", transport="aiormq")
 
 
 def notebook(connection: RabbitConnection, queue: str) -> Notebook:
@@ -70,7 +70,6 @@ async def test_readers_at_the_same_time_find_all_notes(
             await book.close()
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("ordered_by", [None, "key"])
 async def test_orderly_stops_use_no_attempt_and_leave_no_note(connection: RabbitConnection, ordered_by: Any) -> None:
     name = new_name()
@@ -85,7 +84,6 @@ async def test_orderly_stops_use_no_attempt_and_leave_no_note(connection: Rabbit
     await book.close()
 
 
-@pytest.mark.soak
 async def test_returned_messages_need_few_writes_even_if_fetched_one_by_one(
     connection: RabbitConnection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -103,7 +101,6 @@ async def test_returned_messages_need_few_writes_even_if_fetched_one_by_one(
         assert len(waits) < 12, "each write covers twice as many messages"
 
 
-@pytest.mark.soak
 async def test_a_short_retry_without_an_order_keeps_its_count(rabbit: Rabbit) -> None:
     """It waits in the process, and not in the retry queues."""
     name, attempts = new_name(), []
@@ -242,7 +239,6 @@ async def test_a_prefetch_of_ones_own_that_a_key_fills_fails_health(rabbit: Rabb
         assert "RabbitMQ's prefetch of 5); key 'hot' has 5" in pumps_of(app)[0].health().detail
 
 
-@pytest.mark.soak
 async def test_messages_go_back_only_for_another_consumer(rabbit: Rabbit, monkeypatch: pytest.MonkeyPatch) -> None:
     """A return counts towards the delivery limit."""
     name, asked = new_name(), []

@@ -24,9 +24,9 @@ FORMS = pytest.mark.parametrize(
     ("kind", "batch", "transport"),
     [
         ("quorum", False, "fast"),
-        pytest.param("quorum", True, "aiormq", marks=pytest.mark.soak),
-        pytest.param("classic", False, "aiormq", marks=pytest.mark.soak),
-        pytest.param("classic", True, "fast", marks=pytest.mark.soak),
+        pytest.param("quorum", True, "aiormq", marks=pytest.mark.repetition),
+        pytest.param("classic", False, "aiormq", marks=pytest.mark.repetition),
+        pytest.param("classic", True, "fast", marks=pytest.mark.repetition),
     ],
 )
 TIMEOUT = 1.0
@@ -104,7 +104,7 @@ async def test_a_key_fails_for_longer_than_the_servers_timeout(
         await other.left(queue.name, 0)
 
 
-@pytest.mark.soak
+@pytest.mark.repetition
 @FORMS
 async def test_slow_handlers_outlast_the_servers_timeout_and_a_deploy(
     own_rabbit: OwnRabbit, kind: Kind, batch: bool, transport: TransportName
@@ -142,9 +142,8 @@ async def test_slow_handlers_outlast_the_servers_timeout_and_a_deploy(
     assert (ended[20], ended[-1]) == ((20, "old"), (299, "new"))
 
 
-@pytest.mark.soak
 @FORMS
-@pytest.mark.parametrize("fault", ["cut", pytest.param("black_hole", marks=pytest.mark.soak)])
+@pytest.mark.parametrize("fault", ["cut", pytest.param("black_hole", marks=pytest.mark.repetition)])
 async def test_a_handler_is_cancelled_before_another_process_has_its_key(
     rabbit: Rabbit, kind: Kind, batch: bool, transport: TransportName, fault: str
 ) -> None:
@@ -178,7 +177,6 @@ async def test_a_handler_is_cancelled_before_another_process_has_its_key(
             assert (events[:3], handled) == (["old begins", "old ends", "new begins"], list(range(20)))
 
 
-@pytest.mark.soak
 async def test_a_process_with_a_smaller_prefetch_takes_the_larger_one(rabbit: Rabbit) -> None:
     """It would take a part of the returned messages, and return them behind the others."""
     queue = RabbitQueue(new_name())

@@ -19,7 +19,7 @@ from tests.rabbit.rabbit_broker_kit import new_name, raw
 from tests.rabbit.rabbit_kit import TransportName
 from tests.services.rabbit import Rabbit
 
-pytestmark = pytest.mark.soak_for(transport="aiormq")  # the fallback transport
+pytestmark = pytest.mark.cases("repetition", transport="aiormq")  # the fallback transport
 
 
 @pytest.fixture
@@ -37,7 +37,6 @@ async def double(query: Query) -> int:
     return 2 * query.number
 
 
-@pytest.mark.soak
 async def test_three_apps_ask_one_service(broker: RabbitBroker) -> None:
     async with (
         App(double, name="service", brokers={"default": broker}).running(),
@@ -49,7 +48,6 @@ async def test_three_apps_ask_one_service(broker: RabbitBroker) -> None:
     assert answers == [2 * n for _, n in calls]
 
 
-@pytest.mark.soak
 async def test_a_late_answer_is_counted_and_goes_to_nobody(broker: RabbitBroker) -> None:
     go = asyncio.Event()
 
@@ -67,7 +65,6 @@ async def test_a_late_answer_is_counted_and_goes_to_nobody(broker: RabbitBroker)
         assert await app.request("slow", Query(2), int, timeout=20) == 1
 
 
-@pytest.mark.soak
 async def test_nothing_is_a_reply_too_and_an_outcome_is_none(broker: RabbitBroker) -> None:
     attempts: list[int] = []
 
@@ -82,7 +79,6 @@ async def test_nothing_is_a_reply_too_and_an_outcome_is_none(broker: RabbitBroke
     assert attempts == [1, 2, 2]
 
 
-@pytest.mark.soak
 async def test_a_request_that_waited_on_the_server_is_answered(broker: RabbitBroker) -> None:
     """A pause takes it through the retry queues; its reply address is good all the same."""
     attempts: list[int] = []
@@ -97,7 +93,6 @@ async def test_a_request_that_waited_on_the_server_is_answered(broker: RabbitBro
     assert attempts == [1, 1]
 
 
-@pytest.mark.soak
 async def test_a_request_that_nobody_takes(broker: RabbitBroker) -> None:
     async with App(double, brokers={"default": broker}).running() as app:
         with pytest.raises(Unroutable):
@@ -159,7 +154,6 @@ async def test_the_app_ends_while_a_request_waits(broker: RabbitBroker) -> None:
         await asked
 
 
-@pytest.mark.soak
 async def test_other_programs_ask_and_answer(broker: RabbitBroker, rabbit: Rabbit) -> None:
     """As any client of RabbitMQ does: with the pseudo-queue, and with correlation ids."""
     async with App(double, brokers={"default": broker}).running() as app, raw(rabbit) as other:
@@ -186,7 +180,6 @@ async def test_other_programs_ask_and_answer(broker: RabbitBroker, rabbit: Rabbi
         assert await asked == 10
 
 
-@pytest.mark.soak
 async def test_a_reply_to_somebody_who_is_gone_is_dropped(broker: RabbitBroker, rabbit: Rabbit) -> None:
     addresses: list[str] = []
 

@@ -29,7 +29,7 @@ from tests.helpers import eventually, pumps_of
 from tests.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, outgoing, send, source_of
 from tests.services.rabbit import Rabbit
 
-pytestmark = pytest.mark.soak_for(transport="aiormq")  # the fallback transport
+pytestmark = pytest.mark.cases("repetition", transport="aiormq")  # the fallback transport
 
 # ---------------------------------------------------------------------- the ladder
 
@@ -152,7 +152,7 @@ async def test_a_part_of_the_ladder_that_is_deleted_is_made_again_before_it_is_u
     await tried_twice(connection, name, 3.0, between=delete)
 
 
-@pytest.mark.soak
+@pytest.mark.repetition
 async def test_what_waits_comes_to_a_queue_that_was_deleted_and_made_again(
     connection: RabbitConnection, other: Raw
 ) -> None:
@@ -172,7 +172,6 @@ async def test_what_waits_comes_to_a_queue_that_was_deleted_and_made_again(
         await taker.acknowledge([last])
 
 
-@pytest.mark.soak
 async def test_retries_work_when_all_of_it_was_deleted(connection: RabbitConnection) -> None:
     name = new_name()
     async with member(connection, name) as taker:
@@ -192,7 +191,6 @@ async def test_retries_work_when_all_of_it_was_deleted(connection: RabbitConnect
         await taker.acknowledge([again])
 
 
-@pytest.mark.soak
 async def test_what_is_delayed_comes_to_a_queue_that_was_deleted_and_made_again(
     connection: RabbitConnection, other: Raw
 ) -> None:
@@ -300,7 +298,6 @@ async def test_a_delayed_publish_reaches_every_group(connection: RabbitConnectio
             await taker.acknowledge([now, later])
 
 
-@pytest.mark.soak
 async def test_a_delayed_publish_to_a_queue(connection: RabbitConnection, other: Raw) -> None:
     queue = await other.declare(new_name("queue"))
     assert await send(connection, outgoing(queue, b"later", delay=0.5)) == [None]
@@ -326,7 +323,6 @@ async def test_what_cannot_be_delayed_is_rejected(connection: RabbitConnection, 
             assert await send(careful, outgoing(name, delay=1.0)) == [Rejected]
 
 
-@pytest.mark.soak
 async def test_a_group_that_is_withdrawn_leaves_no_retry_queues(connection: RabbitConnection, other: Raw) -> None:
     name = new_name()
     taker = Member(connection, await connection.open(Subscription(name, "shop", workers=2)), 20.0)
@@ -346,7 +342,6 @@ async def test_a_group_that_is_withdrawn_leaves_no_retry_queues(connection: Rabb
 # ---------------------------------------------------------------------- what goes back unhandled
 
 
-@pytest.mark.soak
 async def test_what_nobody_has_fetched_is_published_again_before_the_limit(
     connection: RabbitConnection, other: Raw
 ) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -54,7 +53,6 @@ def test_what_is_told_is_what_was_settled_and_nothing_twice(script: list[Step]) 
     assert tags.gap is None
 
 
-@pytest.mark.soak
 @given(steps)
 def test_without_stepping_over_all_before_the_gap_is_told(script: list[Step]) -> None:
     tags, server = DeliveryTags(), Server(40)

@@ -36,7 +36,7 @@ from tests.rabbit.rabbit_kit import TransportName
 from tests.services.proxy import Proxy
 from tests.services.rabbit import OwnRabbit, Rabbit
 
-pytestmark = pytest.mark.soak_for(transport="aiormq")  # the fallback transport
+pytestmark = pytest.mark.cases("repetition", transport="aiormq")  # the fallback transport
 
 
 async def fill(connection: RabbitConnection, name: str, count: int) -> None:
@@ -184,7 +184,6 @@ async def test_a_handler_takes_the_routing_key_and_the_properties(rabbit: Rabbit
 # ---------------------------------------------------------------------- ends
 
 
-@pytest.mark.soak
 async def test_the_pump_drops_what_was_lost_at_once(rabbit: Rabbit, transport: TransportName) -> None:
     """Nothing of a lost channel is begun any more; what runs is marked, and its settlement is counted."""
     name = new_name()
@@ -316,7 +315,7 @@ async def test_an_app_ends_with_a_clear_error_when_its_queue_is_gone(rabbit: Rab
         await lives()
 
 
-@pytest.mark.soak  # a rare fault, or a repetition with more processes
+@pytest.mark.repetition  # a rare fault, or a repetition with more processes
 async def test_every_subscriber_consumes_again_after_a_restart(own_rabbit: OwnRabbit, transport: TransportName) -> None:
     """Red while the server is away, green when there is a ConsumeOk again, and nothing lost."""
     handled: dict[str, set[int]] = {"a": set(), "b": set()}
@@ -351,7 +350,6 @@ async def test_every_subscriber_consumes_again_after_a_restart(own_rabbit: OwnRa
         await eventually(lambda: all(numbers == set(range(51)) for numbers in handled.values()), 20)
 
 
-@pytest.mark.soak
 async def test_one_consumer_of_an_order_at_a_time(connection: RabbitConnection, rabbit: Rabbit) -> None:
     """Two members of an ordered group; the one that has the queue is cut off, and the other goes on, in order."""
     name = new_name()
@@ -390,7 +388,6 @@ async def test_who_stops_gives_back_at_once_what_nobody_has_fetched(connection: 
     await other.left(source.name, 40)
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("in_order", [True, False], ids=["multiples", "singles"])
 async def test_a_shutdown_loses_no_acknowledgement(
     rabbit: Rabbit, transport: TransportName, other: Raw, in_order: bool
@@ -443,7 +440,7 @@ async def test_who_takes_too_long_is_told_at_half_the_time(
             assert "consumer_timeout, 1 s" in warnings()[0]
 
 
-@pytest.mark.soak
+@pytest.mark.repetition
 async def test_what_takes_longer_than_the_server_allows_comes_again(
     own_rabbit: OwnRabbit, transport: TransportName
 ) -> None:
@@ -467,7 +464,6 @@ async def test_what_takes_longer_than_the_server_allows_comes_again(
             await other.left(f"{name}.shop", 0)
 
 
-@pytest.mark.soak
 async def test_what_counts_for_the_delivery_limit(connection: RabbitConnection, rabbit: Rabbit, other: Raw) -> None:
     """What was at hand when a channel or a connection ends; what is given back by who stops only before 4.3."""
     source = RabbitQueue(new_name("counted"))

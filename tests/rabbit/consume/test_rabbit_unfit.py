@@ -24,7 +24,7 @@ from tests.rabbit.rabbit_broker_kit import Raw, new_name, outgoing
 from tests.rabbit.rabbit_kit import Rig, TransportName, options
 from tests.services.rabbit import Rabbit
 
-pytestmark = pytest.mark.soak_for(transport="aiormq")  # the fallback transport
+pytestmark = pytest.mark.cases("repetition", transport="aiormq")  # the fallback transport
 
 # A header of as many bytes fills a frame: of 131072, that has 8 of its own, and 12, 2 of flags, 4 for the table, 9 for
 # the header's name and lengths.
@@ -61,7 +61,6 @@ async def serving(
         await eventually(lambda: app.health().ok)
 
 
-@pytest.mark.soak
 async def test_a_dead_letter_leaves_out_what_does_not_fit(
     rabbit: Rabbit, transport: TransportName, other: Raw, stranger: Rig
 ) -> None:
@@ -82,7 +81,6 @@ async def test_a_dead_letter_leaves_out_what_does_not_fit(
     assert "big" not in headers
 
 
-@pytest.mark.soak
 async def test_what_does_not_fit_into_a_retry_queue_waits_in_the_process(
     rabbit: Rabbit, transport: TransportName, other: Raw, stranger: Rig
 ) -> None:
@@ -101,7 +99,6 @@ async def test_what_does_not_fit_into_a_retry_queue_waits_in_the_process(
     assert not await other.exists(f"{name}.shop.retry.1000")
 
 
-@pytest.mark.soak
 async def test_a_key_that_is_no_text_travels_as_the_bytes_it_was(
     rabbit: Rabbit, transport: TransportName, other: Raw, stranger: Rig
 ) -> None:
@@ -121,7 +118,6 @@ async def test_a_key_that_is_no_text_travels_as_the_bytes_it_was(
     assert letter.routing_key == f"{name}.dead", "the key is none that AMQP could route by"
 
 
-@pytest.mark.soak
 async def test_a_body_beyond_our_own_limit_is_no_reason_to_keep_it(
     rabbit: Rabbit, transport: TransportName, other: Raw, stranger: Rig
 ) -> None:

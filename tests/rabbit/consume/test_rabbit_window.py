@@ -22,8 +22,8 @@ from tests.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, out
 from tests.rabbit.rabbit_kit import TransportName
 from tests.services.rabbit import OwnRabbit, Rabbit
 
-# Only in the soak: the fallback transport.
-pytestmark = pytest.mark.soak_for(transport="aiormq")
+# Only in the matrix: the fallback transport.
+pytestmark = pytest.mark.cases("repetition", transport="aiormq")
 
 
 def window(source: RabbitQueue | None = None, timeout: float = 1800.0, **options: Any) -> Window:
@@ -170,7 +170,6 @@ def test_where_nothing_is_won_or_something_lost_no_channel_is_begun_anew(options
 # ---------------------------------------------------------------------- on a server
 
 
-@pytest.mark.soak
 async def test_a_quick_consumer_grows_and_loses_nothing(connection: RabbitConnection, other: Raw) -> None:
     name = new_name()
     async with member(connection, name, workers=1) as taker:
@@ -188,7 +187,6 @@ async def test_a_quick_consumer_grows_and_loses_nothing(connection: RabbitConnec
         await other.left(f"{name}.shop", 0)
 
 
-@pytest.mark.soak
 async def test_a_quick_handler_soon_has_all_it_may(rabbit: Rabbit, transport: TransportName, other: Raw) -> None:
     name, prefetches = new_name(), set()
     handled: list[int] = []
@@ -210,7 +208,6 @@ async def test_a_quick_handler_soon_has_all_it_may(rabbit: Rabbit, transport: Tr
     assert len(prefetches) <= 6, "in few steps"
 
 
-@pytest.mark.soak
 async def test_a_slow_handler_does_not_hoard(rabbit: Rabbit, transport: TransportName, other: Raw) -> None:
     name = new_name()
     handled: list[int] = []
@@ -232,7 +229,6 @@ async def test_a_slow_handler_does_not_hoard(rabbit: Rabbit, transport: Transpor
     await other.left(f"{name}.shop", 500)
 
 
-@pytest.mark.soak
 async def test_a_batch_gets_what_it_asks_for(rabbit: Rabbit, transport: TransportName) -> None:
     name = new_name()
     sizes: list[int] = []
@@ -293,7 +289,6 @@ async def test_an_order_of_large_bodies_keeps_its_prefetch_and_warns(
 # ---------------------------------------------------------------------- the server's time
 
 
-@pytest.mark.soak
 async def test_what_cannot_begin_in_time_is_given_back_once(
     rabbit: Rabbit, transport: TransportName, other: Raw, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -323,7 +318,6 @@ async def test_what_cannot_begin_in_time_is_given_back_once(
     await other.left(name, 0)
 
 
-@pytest.mark.soak
 async def test_no_message_waits_for_slow_handlers_until_the_server_takes_it_back(
     own_rabbit: OwnRabbit, caplog: pytest.LogCaptureFixture
 ) -> None:

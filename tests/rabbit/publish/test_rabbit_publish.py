@@ -32,7 +32,6 @@ from tests.services.rabbit import OwnRabbit, Rabbit
 # ---------------------------------------------------------------------- each its own answer
 
 
-@pytest.mark.soak
 async def test_of_two_with_one_id_the_one_that_nobody_takes_fails(connection: RabbitConnection) -> None:
     """The client library matches returns by ``message_id``, and tells the wrong one."""
     name = new_name()
@@ -159,7 +158,6 @@ async def test_a_publish_that_is_forbidden_is_rejected(rabbit: Rabbit, transport
 # ---------------------------------------------------------------------- order, window, priorities
 
 
-@pytest.mark.soak
 async def test_order_holds_over_the_window(rabbit: Rabbit, transport: TransportName) -> None:
     name = new_name()
     async with (
@@ -310,7 +308,6 @@ async def test_a_connection_that_is_cut_with_answers_out(rabbit: Rabbit, transpo
         assert {b"before", b"after"} <= bodies <= {b"before", b"under way", b"after"}
 
 
-@pytest.mark.soak
 async def test_a_server_that_is_away_is_unavailable_in_time(own_rabbit: OwnRabbit) -> None:
     async with (
         connected(own_rabbit.facts, publish_timeout=3.0, connect_timeout=3.0) as connection,
@@ -336,8 +333,8 @@ async def test_a_server_that_is_away_is_unavailable_in_time(own_rabbit: OwnRabbi
         await eventually(well, 20)
 
 
-@pytest.mark.soak
-@pytest.mark.soak_for(transport="aiormq")  # the fallback transport
+@pytest.mark.repetition
+@pytest.mark.cases("repetition", transport="aiormq")  # the fallback transport
 async def test_a_queue_that_confirms_nothing_keeps_no_other_from_publishing(
     own_rabbit: OwnRabbit, transport: TransportName
 ) -> None:
@@ -379,8 +376,8 @@ async def test_what_waits_to_be_sent_is_answered_when_the_connection_closes(rabb
         assert await waiting == [Unavailable, Unavailable]
 
 
-@pytest.mark.soak
-@pytest.mark.soak_for(transport="aiormq")  # the fallback transport
+@pytest.mark.repetition
+@pytest.mark.cases("repetition", transport="aiormq")  # the fallback transport
 async def test_an_alarm_is_seen_bounded_and_survived(own_rabbit: OwnRabbit, transport: TransportName) -> None:
     options = {"transport": transport, "blocked_timeout": 0.5, "publish_timeout": 600.0}
     async with connected(own_rabbit.facts, **options) as connection, member(connection, "orders") as taker:
@@ -412,7 +409,7 @@ def source_is_well(taker: object) -> bool:
     return bool(source.health().ok)
 
 
-@pytest.mark.soak_for(transport="aiormq")  # the fallback transport
+@pytest.mark.cases("repetition", transport="aiormq")  # the fallback transport
 async def test_a_frozen_server_is_an_unknown_outcome_in_time(own_rabbit: OwnRabbit, transport: TransportName) -> None:
     options = {"transport": transport, "publish_timeout": 2.0, "window": 2}
     async with connected(own_rabbit.facts, **options) as connection, member(connection, "orders") as taker:

@@ -135,6 +135,7 @@ def backends(application: str) -> str:
     return f"select pg_terminate_backend(pid) from pg_stat_activity where {mine}"
 
 
+@pytest.mark.postgres
 async def test_it_connects_again_when_its_connection_was_ended(database: Postgres, places: PostgresOffsets) -> None:
     async with opened(places) as bookmark, sql(database) as admin:
         await bookmark.take()
@@ -150,6 +151,7 @@ async def test_it_connects_again_when_its_connection_was_ended(database: Postgre
         assert await bookmark.is_ours(), "the connection is not what holds it"
 
 
+@pytest.mark.postgres
 async def test_a_statement_that_arrives_late_changes_nothing(database: Postgres, places: PostgresOffsets) -> None:
     """Its connection broke, and it is executed all the same, behind later ones."""
     async with opened(places) as bookmark, sql(database) as late:
@@ -162,6 +164,7 @@ async def test_a_statement_that_arrives_late_changes_nothing(database: Postgres,
         assert await bookmark.take() == 20
 
 
+@pytest.mark.postgres
 async def test_a_server_that_does_not_answer_is_given_up_on(database: Postgres) -> None:
     there = database.over_tcp()
     async with Proxy.to_tcp(there.host, there.port) as proxy:
@@ -177,6 +180,7 @@ async def test_a_server_that_does_not_answer_is_given_up_on(database: Postgres) 
             assert await bookmark.take() == 2
 
 
+@pytest.mark.postgres
 async def test_a_call_that_is_cancelled_leaves_nothing_behind(database: Postgres, places: PostgresOffsets) -> None:
     async with opened(places) as bookmark, sql(database) as admin:
         await bookmark.take()
@@ -198,6 +202,7 @@ async def test_a_call_that_is_cancelled_leaves_nothing_behind(database: Postgres
         assert await bookmark.take() == 2
 
 
+@pytest.mark.postgres
 async def test_many_make_the_table_at_once(database: Postgres) -> None:
     stores = [PostgresOffsets(database.dsn, schema='odd "name"') for _ in range(6)]
     made = await asyncio.gather(*(store.migrate() for store in stores))
@@ -207,6 +212,7 @@ async def test_many_make_the_table_at_once(database: Postgres) -> None:
         assert await bookmark.store(1)
 
 
+@pytest.mark.postgres
 async def test_a_table_without_a_column_for_witnesses_gets_it(database: Postgres, places: PostgresOffsets) -> None:
     async with opened(places) as bookmark, sql(database) as admin:
         await bookmark.take()
@@ -224,6 +230,7 @@ async def test_a_table_without_a_column_for_witnesses_gets_it(database: Postgres
     assert not await places.migrate()
 
 
+@pytest.mark.postgres
 async def test_without_the_table_and_the_right_to_make_it(database: Postgres) -> None:
     places = PostgresOffsets(database.dsn, migrate=False)
     async with opened(places) as bookmark:
@@ -235,6 +242,7 @@ async def test_without_the_table_and_the_right_to_make_it(database: Postgres) ->
         assert await bookmark.take() is None
 
 
+@pytest.mark.postgres
 async def test_wrong_credentials_are_final_and_show_no_password(database: Postgres) -> None:
     where = database.over_tcp().dsn.partition("@")[2]
     places = PostgresOffsets(f"postgres://nobody:s3cr3t@{where}")
@@ -244,6 +252,7 @@ async def test_wrong_credentials_are_final_and_show_no_password(database: Postgr
     assert "s3cr3t" not in f"{caught.value} {places!r}"
 
 
+@pytest.mark.postgres
 async def test_a_closed_bookmark_says_so(places: PostgresOffsets) -> None:
     async with opened(places) as bookmark:
         await bookmark.take()

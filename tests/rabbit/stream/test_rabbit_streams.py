@@ -75,7 +75,6 @@ async def on(rabbit: Rabbit) -> AsyncIterator[Desk]:
 # ------------------------------------------------------------------ where a group begins
 
 
-@pytest.mark.soak
 async def test_a_new_group_begins_at_the_first_message(on: Desk) -> None:
     await on.make()
     await on.fill(5)
@@ -86,7 +85,6 @@ async def test_a_new_group_begins_at_the_first_message(on: Desk) -> None:
         await one.acknowledge(taken)
 
 
-@pytest.mark.soak
 async def test_next_is_what_comes_and_what_comes_while_the_group_is_away(on: Desk) -> None:
     await on.make()
     await on.fill(5)
@@ -121,7 +119,6 @@ async def test_a_new_stream_does_not_count_as_empty_if_answers_are_slow(on: Desk
     assert (await survey(connection, NAME)).end == 5
 
 
-@pytest.mark.soak
 async def test_a_time_before_1970_is_the_beginning(on: Desk) -> None:
     await on.make()
     await on.fill(2)
@@ -129,7 +126,6 @@ async def test_a_time_before_1970_is_the_beginning(on: Desk) -> None:
         assert offsets(await one.take(2)) == [0, 1]
 
 
-@pytest.mark.soak
 async def test_last_is_the_last_chunk(on: Desk) -> None:
     await on.make()
     await on.fill(5)
@@ -138,7 +134,6 @@ async def test_last_is_the_last_chunk(on: Desk) -> None:
         assert offsets(await one.take(1)) == [5]
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(("start", "expected"), [(0, 0), (3, 3), (5, 5), (1000, 5)])
 async def test_an_offset_or_the_nearest(on: Desk, start: int, expected: int) -> None:
     await on.make()
@@ -155,7 +150,6 @@ async def next_second() -> datetime:
     return second
 
 
-@pytest.mark.soak
 async def test_a_time(on: Desk) -> None:
     await on.make()
     await on.fill(5)
@@ -170,7 +164,6 @@ async def test_a_time(on: Desk) -> None:
         assert offsets(await one.take(1)) == [7]
 
 
-@pytest.mark.soak
 async def test_what_is_stored_counts_more(on: Desk) -> None:
     await on.make()
     await on.fill(10)
@@ -180,7 +173,6 @@ async def test_what_is_stored_counts_more(on: Desk) -> None:
         assert offsets(await one.take(6)) == [4, 5, 6, 7, 8, 9]
 
 
-@pytest.mark.soak
 async def test_groups_have_offsets_of_their_own(on: Desk) -> None:
     await on.make()
     await on.fill(10)
@@ -212,7 +204,6 @@ async def test_the_watermark_is_stored_by_itself(on: Desk) -> None:
         await eventually(lambda: on.stored() == 3)
 
 
-@pytest.mark.soak
 async def test_a_message_that_is_held_up_repeats_what_is_behind_it_and_nothing_else(on: Desk) -> None:
     async with reader(on) as one:
         await on.fill(10)
@@ -233,7 +224,6 @@ async def test_what_a_stream_cannot_do_is_refused(on: Desk) -> None:
         assert type(error) is StaleDelivery
 
 
-@pytest.mark.soak
 async def test_more_than_the_prefetch_and_chunks_that_are_larger(on: Desk) -> None:
     async with reader(on, stream={"prefetch": 7}) as one:
         for place in range(10):
@@ -296,7 +286,6 @@ async def test_a_cut_takes_nothing_away(rabbit: Rabbit, transport: str) -> None:
         assert on.stored() == 10
 
 
-@pytest.mark.soak
 async def test_an_app_that_is_cut_again_and_again_handles_each_once(rabbit: Rabbit) -> None:
     seen: list[int] = []
 
@@ -354,7 +343,6 @@ async def test_nothing_begins_between_a_cut_and_the_next_reader(rabbit: Rabbit) 
 # ------------------------------------------------------------------ one reader at a time
 
 
-@pytest.mark.soak
 async def test_others_stand_by_and_take_over_when_it_closes(rabbit: Rabbit, on: Desk) -> None:
     async with desk(rabbit, on.store) as elsewhere, reader(on) as first, reader(elsewhere) as second:
         await on.fill(10)
@@ -369,7 +357,6 @@ async def test_others_stand_by_and_take_over_when_it_closes(rabbit: Rabbit, on: 
         await second.acknowledge(again)
 
 
-@pytest.mark.soak
 async def test_two_of_one_connection(on: Desk) -> None:
     async with reader(on) as first, reader(on) as second:
         await on.fill(4)
@@ -380,7 +367,6 @@ async def test_two_of_one_connection(on: Desk) -> None:
         assert offsets(await second.take(1)) == [4]
 
 
-@pytest.mark.soak
 async def test_others_take_over_when_its_connection_is_lost(rabbit: Rabbit, on: Desk) -> None:
     async with desk(rabbit, on.store) as elsewhere, reader(on) as first, reader(elsewhere) as second:
         await on.fill(6)
@@ -420,7 +406,7 @@ async def test_who_was_ousted_stores_nothing_any_more(rabbit: Rabbit, on: Desk) 
         assert not await thief.is_ours()
 
 
-@pytest.mark.soak
+@pytest.mark.postgres
 async def test_a_process_that_is_killed_is_followed_from_what_it_stored(rabbit: Rabbit, database: Postgres) -> None:
     store = PostgresOffsets(database.dsn)
     async with desk(rabbit, store) as on:
@@ -533,7 +519,6 @@ def failing(error: Exception) -> Any:
     return fail
 
 
-@pytest.mark.soak
 async def test_an_app_seeks_while_it_runs(rabbit: Rabbit) -> None:
     seen: list[int] = []
 
@@ -566,7 +551,6 @@ async def test_batches_their_place_and_their_headers(rabbit: Rabbit) -> None:
     assert max(map(len, seen)) == 10
 
 
-@pytest.mark.soak
 async def test_retries_are_in_place_and_dead_letters_tell_their_offset(rabbit: Rabbit) -> None:
     seen: list[tuple[int, int]] = []
     letters: list[Message] = []
@@ -691,7 +675,6 @@ async def test_a_stream_that_others_made_anew_is_known_by_its_messages(
     assert f"(offset 9 is not the message that was read there); the group begins it at offset {begin}" in caplog.text
 
 
-@pytest.mark.soak
 async def test_a_stream_that_others_made_anew_and_shorter(
     rabbit: Rabbit, on: Desk, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -722,7 +705,6 @@ async def test_a_new_stream_that_cannot_be_stored_is_no_old_one_for_that(
         assert offsets(await one.take(30)) == list(range(30))
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("place", ["memory", "postgres"])
 async def test_a_stream_that_was_made_anew_while_the_group_was_away(
     rabbit: Rabbit, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture, place: str
@@ -755,7 +737,6 @@ async def test_a_stream_that_was_made_anew_while_the_group_was_away(
     assert "(offset 10 is not the message that was read there); the group begins it at offset 0" in caplog.text
 
 
-@pytest.mark.soak
 async def test_what_was_deleted_while_the_group_was_away_is_new_to_it(
     on: Desk, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -773,7 +754,6 @@ async def test_what_was_deleted_while_the_group_was_away_is_new_to_it(
     assert "made anew (it was not there any more); the group begins it at offset 0" in caplog.text
 
 
-@pytest.mark.soak
 async def test_both_transports_know_a_message_again(rabbit: Rabbit, caplog: pytest.LogCaptureFixture) -> None:
     store = MemoryOffsets()
     for place, transport in enumerate(["aiormq", "fast", "aiormq"]):
@@ -789,7 +769,6 @@ async def test_both_transports_know_a_message_again(rabbit: Rabbit, caplog: pyte
     assert "made anew" not in caplog.text
 
 
-@pytest.mark.soak
 async def test_offsets_in_the_stream_itself_go_with_it(rabbit: Rabbit) -> None:
     async with desk(rabbit, ServerOffsets(rabbit.stream_url)) as on, raw(rabbit) as other:
         async with reader(on) as one:
@@ -822,7 +801,6 @@ async def test_a_stream_that_comes_to_where_the_group_was_is_well(on: Desk, monk
         assert one.source.health().ok
 
 
-@pytest.mark.soak
 async def test_an_offset_that_never_was_is_read_from_the_beginning(on: Desk) -> None:
     await on.make()
     await on.fill(3)
@@ -1014,7 +992,6 @@ def test_what_a_stream_can_do() -> None:
     }
 
 
-@pytest.mark.soak
 async def test_offsets_in_the_stream_itself(rabbit: Rabbit) -> None:
     """What is stored there takes offsets, so there are gaps."""
     async with desk(rabbit, ServerOffsets(rabbit.stream_url)) as on:

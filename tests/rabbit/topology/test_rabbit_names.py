@@ -28,7 +28,6 @@ async def has_exchange(other, name):
     return True
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(("name", "group"), [("orders", "shipping"), ("orders", "retry"), ("orders.dead", "audit")])
 async def test_the_queue_of_a_group_is_no_name(connection, rabbit, name, group):
     joined = f"{name}.{group}"
@@ -39,7 +38,6 @@ async def test_the_queue_of_a_group_is_no_name(connection, rabbit, name, group):
             assert [one.body for one in (*await first.take(1), *await second.take(1))] == [b"plain", b"joined"]
 
 
-@pytest.mark.soak
 async def test_other_queues_with_such_a_name_are_reached(connection, other):
     async with member(connection, "orders", "shipping"), member(connection, "orders", "forgotten"):
         pass
@@ -58,7 +56,6 @@ async def test_a_letter_of_a_forgotten_group_goes_to_no_other(connection):
     assert await (await connection.dead_letters("d")).requeue() == 0
 
 
-@pytest.mark.soak
 async def test_a_delay_does_not_lead_to_a_queue_that_the_exchange_hides(connection, other):
     async with member(connection, "orders") as group:
         assert await send(connection, outgoing("orders", delay=1)) == [None]

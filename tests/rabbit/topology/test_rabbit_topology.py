@@ -25,7 +25,7 @@ from tests.rabbit.rabbit_kit import TransportName
 from tests.services._homes import free_port
 from tests.services.rabbit import Rabbit
 
-pytestmark = pytest.mark.soak_for(transport="aiormq")  # the fallback transport
+pytestmark = pytest.mark.cases("repetition", transport="aiormq")  # the fallback transport
 
 
 @pytest.fixture
@@ -230,7 +230,6 @@ async def test_an_exchange_may_be_the_business_of_others(connection: RabbitConne
     assert "no exchange 'no.such'" in str(error)
 
 
-@pytest.mark.soak
 async def test_bindings_by_headers(connection: RabbitConnection, other: Raw) -> None:
     exchange = Exchange(new_name("headers"), "headers")
     match = {"x-match": "all", "tenant": "acme"}
@@ -248,7 +247,6 @@ async def test_bindings_by_headers(connection: RabbitConnection, other: Raw) -> 
 # ---------------------------------------------------------------------- who is quicker
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize(
     "place", ["streamfw_rabbit.topology.declarations._declare_name", "streamfw_rabbit.consume.source.declare"]
 )
@@ -333,7 +331,6 @@ async def test_a_permission_that_is_refused_ends_the_app_at_once(
                 pytest.fail("it ran")
 
 
-@pytest.mark.soak
 async def test_a_right_that_is_taken_away_while_it_runs(rabbit: Rabbit, transport: TransportName) -> None:
     @subscriber("orders", dead_letter=None)
     async def handle(number: int) -> None: ...
@@ -369,7 +366,6 @@ async def test_one_of_several_hosts(rabbit: Rabbit, transport: TransportName) ->
         assert app.health().ok
 
 
-@pytest.mark.soak
 async def test_over_tls(rabbit: Rabbit, transport: TransportName) -> None:
     assert rabbit.ca is not None
     async with RabbitBroker(rabbit.tls_url, ca=str(rabbit.ca), transport=transport).connect() as connection:

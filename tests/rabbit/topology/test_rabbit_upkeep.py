@@ -92,7 +92,6 @@ async def test_what_was_declared_comes_back(
         await eventually(lambda: one.source.health().ok)
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("exclusive", [False, True])
 async def test_an_exchange_that_is_deleted_during_the_repair_of_another_comes_back(
     rabbit: Rabbit, monkeypatch: pytest.MonkeyPatch, exclusive: bool, delete_exchange
@@ -136,7 +135,6 @@ async def test_health_names_an_exchange_that_may_not_be_declared(rabbit: Rabbit,
         await eventually(lambda: one.source.health().ok)
 
 
-@pytest.mark.soak
 async def test_only_an_idle_queue_is_bound_again_and_on_another_connection(
     rabbit: Rabbit, other: Raw, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, delete_exchange
 ) -> None:

@@ -584,6 +584,7 @@ async def test_an_attempt_that_never_answers_is_bounded_too() -> None:
             pass
 
 
+@pytest.mark.slow
 async def test_the_last_reason_is_told_when_the_time_is_over() -> None:
     broker = FakeBroker(away("no such host"), hang=True)
     app = App(ordering(), brokers={"default": broker})

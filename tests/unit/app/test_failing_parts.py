@@ -104,6 +104,7 @@ async def test_a_component_that_cannot_close_does_not_keep_the_others_open(caplo
     assert sorted(closed) == ["one", "two"] and caplog.text.count("OSError('the disk is full')") == 2
 
 
+@pytest.mark.slow
 async def test_handlers_that_ignore_their_cancellation_are_left_behind(caplog):
     begun, may_end, tasks = asyncio.Event(), asyncio.Event(), []
 

@@ -7,8 +7,6 @@ import subprocess
 import sys
 from contextlib import suppress
 
-import pytest
-
 from tests.helpers import PATIENCE
 
 PROGRAM = """
@@ -19,7 +17,6 @@ StuckWatch(App().build(), supervised=True)._end_at_last()
 """
 
 
-@pytest.mark.slow
 def test_it_ends_although_nobody_reads_its_errors() -> None:
     reader, writer = os.pipe()
     try:

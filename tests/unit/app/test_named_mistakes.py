@@ -238,7 +238,7 @@ async def foreign(order: int) -> None: ...
 """
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_handlers_that_no_app_has(tmp_path: Path) -> None:
     said = output_of(tmp_path, "-m", "streamfw.cli", "run", "shop:app", shop=SHOP, elsewhere=ELSEWHERE)
     told = [line.split()[2:6] for line in said.splitlines() if "not given to the app" in line]
@@ -251,6 +251,7 @@ def test_handlers_that_no_app_has(tmp_path: Path) -> None:
     assert "warning: forgotten (shop.py:12) is marked" in output_of(tmp_path, "-m", "streamfw.cli", "check", "shop:app")
 
 
+@pytest.mark.slow
 def test_a_second_copy_of_the_app(tmp_path: Path) -> None:
     shop = """
     app = App(lifespan=briefly)

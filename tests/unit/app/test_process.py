@@ -17,8 +17,6 @@ import pytest
 
 from streamfw.app.process import _run
 
-pytestmark = pytest.mark.slow
-
 HEAD = """
 import asyncio, sys
 from collections.abc import AsyncIterator
@@ -107,7 +105,6 @@ async def program(directory: Path, source: str, **environ: str) -> AsyncIterator
         await running.kill()
 
 
-@pytest.mark.soak
 @LOOPS
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 async def test_a_signal_drains(tmp_path: Path, uvloop: str, number: signal.Signals) -> None:
@@ -130,7 +127,6 @@ async def test_a_signal_drains(tmp_path: Path, uvloop: str, number: signal.Signa
     assert "drained" in errors
 
 
-@pytest.mark.soak
 async def test_the_drain_has_a_deadline(tmp_path: Path) -> None:
     source = """
     @subscriber("orders")
@@ -150,7 +146,6 @@ async def test_the_drain_has_a_deadline(tmp_path: Path) -> None:
     assert (code, out) == (0, "cancelled\nlifespan ends\n")
 
 
-@pytest.mark.soak
 @LOOPS
 async def test_a_second_signal_ends_at_once(tmp_path: Path, uvloop: str) -> None:
     source = """
@@ -173,7 +168,6 @@ async def test_a_second_signal_ends_at_once(tmp_path: Path, uvloop: str) -> None
     assert code == 130
 
 
-@pytest.mark.soak
 async def test_a_signal_while_it_waits_for_a_server(tmp_path: Path) -> None:
     source = """
     import logging
@@ -266,7 +260,6 @@ async def test_a_failure_is_told_and_ends_with_1(tmp_path: Path, name: str) -> N
         assert "Traceback" not in errors, "what we say ourselves needs none"
 
 
-@pytest.mark.soak
 async def test_an_interrupt_in_a_handler_ends_the_process_as_one(tmp_path: Path) -> None:
     source = """
     @subscriber("orders")
@@ -281,7 +274,6 @@ async def test_an_interrupt_in_a_handler_ends_the_process_as_one(tmp_path: Path)
     assert out == "running\nlifespan ends\n", "and it has drained before"
 
 
-@pytest.mark.soak
 async def test_a_handler_that_exits_ends_the_process_with_its_code(tmp_path: Path) -> None:
     source = """
     @subscriber("orders")

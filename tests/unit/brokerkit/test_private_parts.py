@@ -76,6 +76,7 @@ def own_names(nodes):
             yield node.id
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("parses_source")
 def test_no_private_name_is_used_without_being_listed():
     trees = {name: list(ast.walk(ast.parse(path.read_text()))) for name, path in files().items()}
@@ -234,26 +235,27 @@ POSTGRES, SQLITE = "postgres://127.0.0.1:1/shop", "sqlite:///shop.db"  # a build
 REFUSED, WARNED, WARNED_THEN_REFUSED = (1, False), (0, True), (1, True)
 
 
-def soak(*values):
-    return pytest.param(*values, marks=pytest.mark.soak)
+def repetition(*values):
+    return pytest.param(*values, marks=pytest.mark.repetition)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("library", "name", "program", "end"),
     [
         ("SQLAlchemy", "_prepare_impl", SESSION.format(url=SQLITE), REFUSED),
         ("SQLAlchemy", "_transaction", SESSION.format(url=POSTGRES), REFUSED),
         ("aiosqlite", "_conn", CALLER, WARNED_THEN_REFUSED),
-        soak("aiosqlite", "_conn", SESSION.format(url=SQLITE), REFUSED),
-        soak("SQLAlchemy", "await_only", SESSION.format(url=SQLITE), REFUSED),
-        soak("psycopg", "_autocommit", BLOCKING_SESSION.format(url=POSTGRES), REFUSED),
-        soak("Django", "run_on_commit", DJANGO, REFUSED),
-        soak("Django", "_from_testcase", DJANGO, REFUSED),
-        soak("Django", "close_if_health_check_failed", DJANGO, WARNED),
-        soak("Django", "execute_wrappers", DJANGO, WARNED),
-        soak("asgiref", "loop_thread_executors", DJANGO, REFUSED),
-        soak("asgiref", "_restore_context", DJANGO, WARNED),
-        soak("anyio", "claim_worker_thread", DJANGO, WARNED),
+        repetition("aiosqlite", "_conn", SESSION.format(url=SQLITE), REFUSED),
+        repetition("SQLAlchemy", "await_only", SESSION.format(url=SQLITE), REFUSED),
+        repetition("psycopg", "_autocommit", BLOCKING_SESSION.format(url=POSTGRES), REFUSED),
+        repetition("Django", "run_on_commit", DJANGO, REFUSED),
+        repetition("Django", "_from_testcase", DJANGO, REFUSED),
+        repetition("Django", "close_if_health_check_failed", DJANGO, WARNED),
+        repetition("Django", "execute_wrappers", DJANGO, WARNED),
+        repetition("asgiref", "loop_thread_executors", DJANGO, REFUSED),
+        repetition("asgiref", "_restore_context", DJANGO, WARNED),
+        repetition("anyio", "claim_worker_thread", DJANGO, WARNED),
     ],
     ids=lambda value: value if isinstance(value, str) and "\n" not in value else "",
 )
@@ -266,7 +268,7 @@ def test_an_app_on_a_library_without_a_name(tmp_path, library, name, program, en
     assert "AttributeError" not in output
 
 
-@pytest.mark.soak
+@pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_each_name_is_missed_in_a_copy_without_it(tmp_path):
     """Only for names with an underscore: others are also words of Python and of further libraries."""

@@ -18,8 +18,6 @@ from streamfw.cli.commands import make_program
 from streamfw.config import brokers as config
 from streamfw.observe.guarantees import guarantees
 
-pytestmark = pytest.mark.slow
-
 SHOP = """
 from streamfw import App, Batch, subscriber
 

@@ -16,8 +16,6 @@ import pytest
 
 from streamfw.cli.completion import complete_app, completing, join_colons
 
-pytestmark = pytest.mark.slow
-
 SHOP = "import streamfw\napp = streamfw.App()\napply = 3\n"
 BINARIES = str(Path(sys.executable).parent)
 
@@ -141,7 +139,7 @@ def shell(project: Path) -> Iterator[Shell]:
     shell.close()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_bash_completes_commands_options_and_apps(shell: Shell) -> None:
     for typed, completed in (
         ("streamfw chec", "streamfw check "),

@@ -11,8 +11,6 @@ from tests.unit.jobs.kit import Detailed, reaches
 from tests.unit.kept_broker import runner
 from tests.unit.util.test_json_text import DEEP
 
-pytestmark = pytest.mark.slow
-
 BREAKS = ["\n", "\n ", "\r", "\r\n", "\v", "\f", "\x1c", "\x85", "\u2028", "\u2029", "\x1bE"]
 TEXT = "a" + "".join(f"{one}forged" for one in BREAKS)
 BODIES = {"text": TEXT.encode(), "json": json.dumps(TEXT, ensure_ascii=False).encode(), "line": b"forged"}
@@ -63,6 +61,7 @@ WITHOUT_JSON = [
 ]
 
 
+@pytest.mark.slow
 def test_no_text_of_a_user_begins_a_line(url, monkeypatch):
     monkeypatch.setenv("COLUMNS", "2000")
     for command in (*COMMANDS, *([*one, "--json"] for one in COMMANDS), *WITHOUT_JSON):

@@ -16,8 +16,6 @@ from streamfw.cli import lines, main
 from streamfw.message import Outgoing
 from tests.unit.kept_broker import kept, kept_url, put, runner
 
-pytestmark = pytest.mark.slow
-
 run = runner()
 LINES = ['{"name": "Zoë \u2028 😀"}', "[1,  2]", '"x"']
 RAW = re.compile("[\x1b\x7f\x9b\u202e\U000e0001]")

@@ -12,8 +12,6 @@ from tests.dashboard.kit import HOSTILE_TEXT, with_jobs, workshop
 from tests.unit.jobs.kit import reaches
 from tests.unit.kept_broker import runner
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def url(tmp_path, monkeypatch):

@@ -15,8 +15,6 @@ import pytest
 from streamfw.message import ERROR, ERROR_PLACE, ORIGIN, ORIGIN_ATTEMPT, ORIGIN_GROUP, TRACEBACK, Headers, Outgoing
 from tests.unit.kept_broker import KeptBroker, Run, kept, kept_url, put, runner
 
-pytestmark = pytest.mark.slow
-
 _numbers = itertools.count()
 
 

@@ -11,8 +11,6 @@ import typer
 from streamfw.cli import main
 from streamfw.cli.commands import SUMMARIES, make_program
 
-pytestmark = pytest.mark.slow
-
 ROOT = Path(__file__).parents[3]
 POINTS = """[streamfw.commands]
 ping = shop_commands:ping
@@ -78,7 +76,6 @@ def test_each_command_has_its_summary():
     assert set(typer.main.get_command(make_program()).commands) == set(SUMMARIES)
 
 
-@pytest.mark.soak
 def test_drivers_load_late_and_name_their_extra():
     code = """import sys
 from streamfw.cli import commands, main

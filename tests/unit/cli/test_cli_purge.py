@@ -14,8 +14,6 @@ from streamfw.brokerkit.sql import discarding
 from streamfw.discarding.surroundings import Surroundings
 from tests.unit.kept_broker import runner
 
-pytestmark = pytest.mark.slow
-
 APP = """
 from streamfw import App, subscriber
 from streamfw.jobs import Jobs

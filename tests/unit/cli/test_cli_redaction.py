@@ -8,8 +8,6 @@ from hypothesis import strategies as st
 
 from streamfw.errors import redact
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize(
     ("url", "shown"),

@@ -12,8 +12,6 @@ from tests.unit.cli_rig import starting
 from tests.unit.kept_broker import runner
 from tests.unit.observe.http.test_http import port_of
 
-pytestmark = pytest.mark.slow
-
 SHOP = """
 import asyncio
 from streamfw import App, Backoff, subscriber
@@ -35,7 +33,7 @@ app = App(ship, bill, broker="sqlite:///shop.db", lifespan=lifespan, drain_timeo
 """
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_held_key_and_busy_workers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "300")
     run, broker = runner(), ("--broker", f"sqlite:///{tmp_path}/shop.db")

@@ -21,8 +21,6 @@ from streamfw.outbox.ownership import Origin, digest
 from streamfw.outbox.sharing import GROUP, LEFT, queue_to
 from tests.unit.kept_broker import KeptBroker, Run, kept_url, put, runner
 
-pytestmark = pytest.mark.slow
-
 _numbers = itertools.count()
 _TARGET = queue_to(queue_of("default"), Origin("shop", "kafka://localhost:9092"))
 _HELD = f"{_TARGET}.{digest('orders')}"

@@ -142,7 +142,7 @@ print(events.request("double", 3, int))
 """
 
 
-@pytest.mark.soak_for(threads="gevent")
+@pytest.mark.cases("repetition", threads="gevent")
 @pytest.mark.parametrize("threads", ["plain", "gevent"])
 def test_after_a_fork_it_starts_again_except_on_sqlite(tmp_path: Path, threads: str) -> None:
     child, refusal, parent = run(tmp_path, FORKING, threads)
@@ -189,7 +189,7 @@ print(sqlite3.connect("queue.db").execute("select count(*) from streamfw_message
 """
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_many_greenlets_of_gevent(tmp_path: Path) -> None:
     assert run(tmp_path, GREENLETS) == ["153"]
 
@@ -243,6 +243,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 def test_handlers_in_children_and_threads_publish_and_children_are_replaced(tmp_path: Path) -> None:
     assert run(tmp_path, CHILDREN) == ["[0, 0, 2]", "3"]
 
@@ -310,6 +311,7 @@ for body, count in sqlite3.connect("queue.db").execute("select body, count(*) fr
 """
 
 
+@pytest.mark.slow
 def test_model_code_publishes_in_the_current_transaction_or_at_once(tmp_path: Path) -> None:
     kept = {"async 4", "django 2", "session 4", "plain 2", "plain early 2", "idle 2", "view 2"}
     assert set(run(tmp_path, SHARED_MODEL)) == kept

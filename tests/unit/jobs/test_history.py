@@ -21,6 +21,8 @@ from tests.unit.kept_broker import runner
 
 from .kit import SOON, STORES, Detailed, for_ever, reaches, store_url
 
+pytestmark = pytest.mark.cases("mysql", url="mysql")
+
 LOST = "streamfw.jobs.history.WorkerLost"
 
 
@@ -33,7 +35,7 @@ def classes(details):
     return [run.error_class for run in details.history]
 
 
-@pytest.mark.soak_for(url="postgres")
+@pytest.mark.cases("repetition", url="postgres")
 async def test_the_history_has_each_attempt_and_goes_on_after_a_requeue(url):
     seen = []
 
@@ -94,6 +96,7 @@ async def test_a_drain_leaves_an_attempt_without_an_error(tmp_path):
         assert classes(await jobs.details(identity)) == [None, None]
 
 
+@pytest.mark.postgres
 async def test_a_job_that_fails_without_its_handler_has_an_error(url):
     @subscriber("work", max_age=0.01, expired=DeadLetter)
     async def work(number: int) -> None: ...
@@ -148,7 +151,7 @@ def test_a_traceback_and_the_column_are_bounded():
         assert (len(runs), runs[-1]) == (kept or len(runs), run)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_killed_attempts_count_and_a_requeue_lets_the_job_wait(tmp_path):
     def command(*arguments):
         code, out, error = runner()(*arguments, "--broker", url)

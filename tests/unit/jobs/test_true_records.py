@@ -17,7 +17,7 @@ from tests.helpers import eventually
 from .kit import STORES, Detailed, reaches, store_url
 
 
-@pytest.mark.soak_for(kind=["mysql", "postgres"])
+@pytest.mark.cases("repetition", kind=["mysql", "postgres"])
 @pytest.mark.parametrize("kind", STORES)
 @pytest.mark.parametrize("apart", [-7200, 7200])
 async def test_all_times_of_a_job_are_those_of_the_store(kind, apart, request, monkeypatch):
@@ -64,7 +64,7 @@ async def test_the_log_names_what_has_cancelled_a_thread(timeout, why, caplog):
     assert ("timeout" in caplog.text) == (why == "by its timeout")
 
 
-@pytest.mark.soak_for(kind=["mysql", "postgres"])
+@pytest.mark.cases("repetition", kind=["mysql", "postgres"])
 @pytest.mark.parametrize(("kind", "transactional"), [("memory", False), *product(STORES[1:], (False, True))])
 @pytest.mark.parametrize("flaw", ["large", "no JSON"])
 async def test_a_job_whose_result_was_passed_on_is_done(kind, transactional, flaw, request, caplog):

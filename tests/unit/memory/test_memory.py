@@ -137,6 +137,7 @@ async def test_a_smaller_priority_comes_first_also_when_it_comes_back() -> None:
         assert bodies(await source.fetch(10, MIB)) == [b"-7", b"0", b"1", b"2", b"5"]
 
 
+@pytest.mark.slow
 async def test_one_timer_serves_all_delays_in_order() -> None:
     async with opened(MemoryBroker()) as (connection, source):
         delays = (3, 1, 2)

@@ -254,6 +254,7 @@ SPELLERS = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("parses_source")
 def test_the_core_knows_no_back_end_by_its_scheme_or_its_classes():
     """Sentences may give examples. A text that is only such a name is there to be compared with something."""
@@ -272,7 +273,6 @@ def test_the_core_knows_no_back_end_by_its_scheme_or_its_classes():
     assert found == []
 
 
-@pytest.mark.slow
 def test_the_manual_has_every_exception_that_a_package_declares():
     page = (ROOT / "docs/brokers.md").read_text()
     modules = [f"{path.parent.name}.exemptions" for path in ROOT.glob("streamfw_*/exemptions.py")]

@@ -14,6 +14,8 @@ from streamfw.testing import SyncTestApp
 
 from . import test_testapp, test_testapp_clock, test_testapp_live
 
+pytestmark = pytest.mark.postgres
+
 MODULES = (test_testapp, test_testapp_clock, test_testapp_live)
 ONLY_ASYNC = {
     # They wait for a handler without `settle`.

@@ -58,6 +58,7 @@ LATER = Backoff(first=300)
 # ------------------------------------------------------------------ running, and what is seen
 
 
+@pytest.mark.slow
 async def test_publishes_drive_the_whole_cascade() -> None:
     @subscriber("orders", publishes="receipts")
     async def ship(order: Order) -> Receipt:

@@ -204,6 +204,7 @@ async def test_lanes_wait_for_their_retries_and_others_do_not() -> None:
         assert [one.message.attempt for one in tb.received(ship) if one.value == "a1"] == [1, 2, 3]
 
 
+@pytest.mark.slow
 def test_whoever_is_due_comes_whatever_the_floats() -> None:
     """The sum of a time and what is left until another may be a little less than that: the timer was early then."""
     chance = random.Random(7)
@@ -249,7 +250,6 @@ async def test_a_batch_waits_for_more_while_time_passes() -> None:
         assert batches[3:] == [[6]]
 
 
-@pytest.mark.soak
 @on_asyncio
 async def test_the_first_error_ends_an_advance() -> None:
     @subscriber("orders", backoff=Backoff(first=1, factor=1, jitter=False))

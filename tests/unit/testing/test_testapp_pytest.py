@@ -7,8 +7,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from tests.newcomer.blocks import ROOT, Page
 
 pytestmark = pytest.mark.slow
@@ -94,7 +92,6 @@ def test_under_pytest_asyncio(tmp_path: Path) -> None:
     expect_two_of_each(run_pytest(tmp_path, "-p", "no:anyio", *SCOPE))
 
 
-@pytest.mark.soak
 def test_under_anyios_plugin(tmp_path: Path) -> None:
     backend = '@pytest.fixture\ndef anyio_backend():\n    return "asyncio"\n'
     fixture = f"{backend}\n@pytest.fixture\n{FIXTURE.format(arguments='anyio_backend').strip()}"

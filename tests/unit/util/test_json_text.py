@@ -11,6 +11,7 @@ from streamfw.util.json_text import indented
 DEEP = b"[" * 400 + b"1," * 40_000 + b"1" + b"]" * 400
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", ["[" * 50_000, '\\"[' * 50_000, "\\"], ids=["brackets", "quotes", "backslash"])
 def test_only_nesting_keeps_json_in_one_line(text):
     assert indented(json.dumps([text, 1]).encode()) == json.dumps([text, 1], indent=2)

@@ -19,7 +19,7 @@ from tests.unit.cli_rig import SERVICE, SLOW, Running, Start, starting
 BROKEN = "if True\n    pass"
 
 
-pytestmark = [pytest.mark.timeout(180), pytest.mark.slow]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
 
 @pytest.fixture
@@ -53,7 +53,6 @@ def test_a_change_runs_the_new_code(start: Start) -> None:
     assert running.noted("ended") == {*old, new}
 
 
-@pytest.mark.soak
 def test_what_runs_is_finished_before_the_new_code_starts(start: Start) -> None:
     running = start("service:app", "--reload", BODY="until the drain")
     (old,) = running.until_runs(1)
@@ -69,7 +68,6 @@ def test_what_runs_is_finished_before_the_new_code_starts(start: Start) -> None:
     assert running.end() == 0
 
 
-@pytest.mark.soak
 def test_a_drain_is_bounded(start: Start) -> None:
     running = start("service:app", "--reload", BODY="for ever", DRAIN="0.1")
     (old,) = running.until_runs(1)
@@ -80,7 +78,6 @@ def test_a_drain_is_bounded(start: Start) -> None:
     assert running.end() == 0
 
 
-@pytest.mark.soak  # a rare state, with several processes
 def test_a_handler_that_blocks_does_not_stop_a_reload(start: Start) -> None:
     running = start("service:app", "--reload", BODY="block", DRAIN="0")
     running.until_noted("began")
@@ -108,7 +105,7 @@ def test_a_mistake_in_the_new_code_waits_for_the_next_change(start: Start) -> No
     assert running.end() == 0
 
 
-@pytest.mark.soak  # a rare state, with several processes
+@pytest.mark.repetition  # a rare state, with several processes
 @pytest.mark.parametrize("source", [BROKEN, SERVICE + "\napp = wrong", SERVICE + "\napp = refused", "no_app = 1"])
 def test_a_signal_while_it_waits_for_a_change(start: Start, source: str, tmp_path: Path) -> None:
     (tmp_path / "other.py").write_text(source)
@@ -117,7 +114,6 @@ def test_a_signal_while_it_waits_for_a_change(start: Start, source: str, tmp_pat
     assert running.end() == 0
 
 
-@pytest.mark.soak  # a rare state, with several processes
 def test_a_signal_and_a_change_while_the_code_is_imported(start: Start, tmp_path: Path) -> None:
     (tmp_path / "slow.py").write_text(SLOW)
     running = start("slow:app", "--reload")
@@ -142,7 +138,6 @@ def test_a_second_signal_ends_at_once(start: Start) -> None:
     assert not running.noted("ended")
 
 
-@pytest.mark.soak
 def test_a_crashed_worker_comes_back(start: Start) -> None:
     running = start("service:app", "--reload")
     (victim,) = running.until_runs(1)
@@ -152,7 +147,6 @@ def test_a_crashed_worker_comes_back(start: Start) -> None:
     assert running.end() == 0
 
 
-@pytest.mark.soak  # a rare state, with several processes
 def test_a_hangup_is_like_a_change(start: Start) -> None:
     running = start("service:app", "--reload", "--workers", "2")
     old = running.until_runs(2)
@@ -162,7 +156,6 @@ def test_a_hangup_is_like_a_change(start: Start) -> None:
     assert running.end() == 0
 
 
-@pytest.mark.soak
 def test_the_end_of_the_parent_drains_the_worker(start: Start) -> None:
     running = start("service:app", "--reload")
     workers = running.until_runs(1)
@@ -171,7 +164,6 @@ def test_the_end_of_the_parent_drains_the_worker(start: Start) -> None:
     assert running.noted("ended") == workers
 
 
-@pytest.mark.soak  # a rare state, with several processes
 def test_many_changes_at_once_are_one(start: Start) -> None:
     running = start("service:app", "--reload")
     running.until_runs(1)
@@ -183,7 +175,6 @@ def test_many_changes_at_once_are_one(start: Start) -> None:
     assert running.end() == 0
 
 
-@pytest.mark.soak
 def test_the_configuration_file_is_watched_too(start: Start, tmp_path: Path) -> None:
     """Also when it lies elsewhere than the source, and is not there yet."""
     source = tmp_path / "source"
@@ -243,7 +234,6 @@ def test_what_cannot_be_watched_is_said(start: Start, tmp_path: Path) -> None:
     assert running.said == f"error: cannot watch {tmp_path}: [Errno 28] OS file watch limit reached\n"
 
 
-@pytest.mark.soak
 def test_without_watchfiles() -> None:
     code = (
         "import sys; sys.modules['watchfiles'] = None; from streamfw.cli import main; main(['run', 'a:b', '--reload'])"

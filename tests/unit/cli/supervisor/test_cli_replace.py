@@ -19,7 +19,7 @@ AWAY = SERVICE + "\napp = away\n"
 BRITTLE = SERVICE.replace('note("ran")', 'note("ran"); asyncio.get_running_loop().call_later(0.2, os._exit, 3)', 1)
 
 
-pytestmark = [pytest.mark.timeout(180), pytest.mark.slow]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
 
 @pytest.fixture
@@ -55,7 +55,6 @@ def test_workers_are_replaced_one_by_one(start: Start) -> None:
     assert running.noted("ended") == old | new
 
 
-@pytest.mark.soak
 def test_a_single_worker_under_a_parent_is_replaced(start: Start) -> None:
     running = start("service:app", "--supervise")
     old = running.until_runs(1)
@@ -67,7 +66,7 @@ def test_a_single_worker_under_a_parent_is_replaced(start: Start) -> None:
     assert len(running.noted("ended")) == 3
 
 
-@pytest.mark.soak
+@pytest.mark.repetition
 @pytest.mark.parametrize(
     ("source", "said"),
     [
@@ -104,7 +103,6 @@ def test_what_is_mended_replaces_them(start: Start) -> None:
     assert running.end() == 0
 
 
-@pytest.mark.soak  # a rare state, with several processes
 def test_another_hangup_gives_up_a_successor_that_waits(start: Start) -> None:
     running = start("service:app", "--workers", "2")
     running.until_runs(2)
@@ -120,7 +118,6 @@ def test_another_hangup_gives_up_a_successor_that_waits(start: Start) -> None:
     running.until(running.nobody_left, "no worker is left")
 
 
-@pytest.mark.soak
 def test_a_signal_while_a_successor_waits(start: Start) -> None:
     running = start("service:app", "--workers", "2")
     old = running.until_runs(2)
@@ -134,7 +131,6 @@ def test_a_signal_while_a_successor_waits(start: Start) -> None:
     running.until(running.nobody_left, "no worker is left")
 
 
-@pytest.mark.soak  # a rare state, with several processes
 def test_a_successor_takes_the_place_of_one_that_died_meanwhile(start: Start) -> None:
     running = start("service:app", "--supervise")
     (old,) = running.until_runs(1)
@@ -149,7 +145,6 @@ def test_a_successor_takes_the_place_of_one_that_died_meanwhile(start: Start) ->
     assert running.end() == 0
 
 
-@pytest.mark.soak  # a rare state, with several processes
 def test_a_hangup_ends_the_pause_of_one_that_crashed(start: Start) -> None:
     running = start("service:app", "--workers", "2")
     old = running.until_runs(2)
@@ -163,7 +158,6 @@ def test_a_hangup_ends_the_pause_of_one_that_crashed(start: Start) -> None:
     assert running.end() == 0
 
 
-@pytest.mark.soak
 def test_a_worker_does_not_heed_a_hangup_itself(start: Start) -> None:
     """As when a service manager sends it to all processes of a service."""
     running = start("service:app", "--workers", "2", BODY="until the drain")
@@ -177,7 +171,7 @@ def test_a_worker_does_not_heed_a_hangup_itself(start: Start) -> None:
     assert "SIGHUP" not in running.said
 
 
-@pytest.mark.soak_for(option="--reload")
+@pytest.mark.cases("repetition", option="--reload")
 @pytest.mark.parametrize("option", ["--supervise", "--reload"])
 def test_a_terminal_that_is_closed_drains(start: Start, tmp_path: Path, option: str) -> None:
     """The kernel sends SIGHUP then; there is nobody any more for whom to go on."""

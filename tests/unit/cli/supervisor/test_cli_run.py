@@ -16,7 +16,7 @@ from streamfw.cli.supervisor import fleet, worker
 from streamfw.outcome import Backoff
 from tests.unit.cli_rig import SERVICE, SLOW, Start, starting
 
-pytestmark = [pytest.mark.timeout(180), pytest.mark.slow]
+pytestmark = pytest.mark.timeout(180)
 
 
 @pytest.fixture
@@ -28,7 +28,6 @@ def start(tmp_path: Path) -> Iterator[Start]:
 # -- one process
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signal_drains(start: Start, number: signal.Signals) -> None:
     running = start("service:app", BODY="until the drain")
@@ -48,7 +47,6 @@ def test_an_import_that_runs_the_app_is_named(start, tmp_path):
     running.until_noted("began")
 
 
-@pytest.mark.soak
 def test_a_second_signal_ends_at_once(start: Start) -> None:
     running = start("service:app", BODY="for ever")
     running.until_noted("began")
@@ -58,7 +56,6 @@ def test_a_second_signal_ends_at_once(start: Start) -> None:
     assert not running.noted("ended")
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("workers", ["1", "2"])
 def test_a_signal_that_comes_twice_is_one(start: Start, workers: str) -> None:
     """As `timeout` sends it: to a process, and then to its whole group."""
@@ -72,7 +69,6 @@ def test_a_signal_that_comes_twice_is_one(start: Start, workers: str) -> None:
     assert running.code() == 0
 
 
-@pytest.mark.soak
 def test_a_hangup_drains_however_often_it_comes(start: Start) -> None:
     running = start("service:app", BODY="until the drain")
     running.until_noted("began")
@@ -84,7 +80,6 @@ def test_a_hangup_drains_however_often_it_comes(start: Start) -> None:
     assert running.noted("done") == running.noted("ended") == {running.process.pid}
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("options", [(), ("--supervise",)])
 def test_a_hangup_that_is_ignored_stays_ignored(start: Start, options: tuple[str, ...]) -> None:
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)  # as nohup does; children inherit it
@@ -98,7 +93,6 @@ def test_a_hangup_that_is_ignored_stays_ignored(start: Start, options: tuple[str
     assert "SIGHUP" not in running.said
 
 
-@pytest.mark.soak
 def test_every_mistake_is_said(start: Start) -> None:
     running = start("service:wrong")
     assert running.code() == 1
@@ -107,14 +101,13 @@ def test_every_mistake_is_said(start: Start) -> None:
     assert "Traceback" not in running.said
 
 
-@pytest.mark.soak
 def test_waiting_for_a_server_is_bounded(start: Start) -> None:
     running = start("service:away", "--wait", "0.3")
     assert running.code() == 1
     assert "nobody answers; trying again" in running.said
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_the_configuration_file_wins_over_the_apps_own(start: Start) -> None:
     running = start("service:app", "--config", "other.toml")
     assert running.code() == 1
@@ -135,6 +128,7 @@ def test_the_brokers_url_is_checked_with_everything_else(start: Start) -> None:
 # -- several
 
 
+@pytest.mark.slow
 def test_several_workers_drain(start: Start) -> None:
     running = start("service:app", "--workers", "2", BODY="until the drain")
     workers = running.until_runs(2)
@@ -147,7 +141,7 @@ def test_several_workers_drain(start: Start) -> None:
     assert running.noted("done") == running.noted("ended") == workers
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_signal_to_every_process_drains_too(start: Start) -> None:
     """As a service manager sends it. What the parent asks for must not count as a worker's second signal."""
     running = start("service:app", "--workers", "2", BODY="until the drain")
@@ -161,7 +155,6 @@ def test_a_signal_to_every_process_drains_too(start: Start) -> None:
     assert running.noted("ended") == workers
 
 
-@pytest.mark.soak
 def test_a_second_signal_ends_all_at_once(start: Start) -> None:
     running = start("service:app", "--workers", "2", BODY="for ever")
     running.until_runs(2)
@@ -172,6 +165,7 @@ def test_a_second_signal_ends_all_at_once(start: Start) -> None:
     assert not running.noted("ended")
 
 
+@pytest.mark.slow
 def test_a_killed_worker_comes_back(start: Start) -> None:
     running = start("service:app", "--workers", "2")
     workers = running.until_runs(2)
@@ -185,7 +179,7 @@ def test_a_killed_worker_comes_back(start: Start) -> None:
     assert running.noted("ended") == again
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_worker_that_drained_by_itself_comes_back(start: Start) -> None:
     running = start("service:app", "--workers", "2")
     victim = min(running.until_runs(2))
@@ -195,7 +189,7 @@ def test_a_worker_that_drained_by_itself_comes_back(start: Start) -> None:
     assert running.end() == 0
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_the_end_of_the_parent_drains_the_workers(start: Start) -> None:
     running = start("service:app", "--workers", "2")
     workers = running.until_runs(2)
@@ -204,7 +198,7 @@ def test_the_end_of_the_parent_drains_the_workers(start: Start) -> None:
     assert running.noted("ended") == workers
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_worker_that_blocks_does_not_outlive_its_parent(start: Start) -> None:
     running = start("service:app", "--workers", "2", BODY="block", DRAIN="0")
     running.until_noted("began")
@@ -214,7 +208,6 @@ def test_a_worker_that_blocks_does_not_outlive_its_parent(start: Start) -> None:
     assert "a handler blocks" in running.said
 
 
-@pytest.mark.soak
 def test_a_worker_that_still_imports_does_not_outlive_its_parent(start: Start, tmp_path: Path) -> None:
     (tmp_path / "slow.py").write_text(SLOW)
     running = start("slow:app", "--workers", "2")
@@ -224,7 +217,7 @@ def test_a_worker_that_still_imports_does_not_outlive_its_parent(start: Start, t
     running.until(running.nobody_left, "no worker is left")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_signal_while_a_worker_still_imports(start: Start, tmp_path: Path) -> None:
     (tmp_path / "slow.py").write_text(SLOW)
     running = start("slow:app", "--workers", "2")
@@ -234,7 +227,7 @@ def test_a_signal_while_a_worker_still_imports(start: Start, tmp_path: Path) -> 
     running.until(running.nobody_left, "no worker is left")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("app", "said"),
     [("wrong", "1. first('a'): workers: 0 is below 1"), ("refused", "the password is wrong"), ("absent", "Apps in it")],
@@ -246,7 +239,7 @@ def test_what_cannot_start_is_said_once(start: Start, app: str, said: str) -> No
     assert "ended with exit code 1 before it ran\n" in running.said
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_one_that_cannot_start_ends_the_others(start: Start) -> None:
     running = start("service:narrow", "--workers", "2")
     assert running.code() == 1
@@ -255,7 +248,7 @@ def test_one_that_cannot_start_ends_the_others(start: Start) -> None:
     assert len(running.noted("ended")) == 1
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_signal_while_the_workers_wait_for_a_server(start: Start) -> None:
     running = start("service:away", "--workers", "2")
     running.until_said("nobody answers; trying again")
@@ -264,7 +257,7 @@ def test_a_signal_while_the_workers_wait_for_a_server(start: Start) -> None:
     running.until(running.nobody_left, "no worker is left")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_one_that_comes_back_broken_does_not_end_the_others(start: Start) -> None:
     """A deployment is half done, and a worker crashes meanwhile."""
     running = start("service:app", "--workers", "2")
@@ -279,6 +272,7 @@ def test_one_that_comes_back_broken_does_not_end_the_others(start: Start) -> Non
     assert running.end() == 0
 
 
+@pytest.mark.slow
 def test_one_that_comes_back_broken_ends_the_service_when_it_was_the_last(start: Start) -> None:
     running = start("service:app", "--supervise")
     (worker,) = running.until_runs(1)
@@ -323,6 +317,7 @@ def test_the_pause_grows() -> None:
     assert bounds[-1] == 30.0
 
 
+@pytest.mark.slow
 def test_only_some_subscribers(start: Start) -> None:
     running = start("service:app", "--only", "work")
     running.until_said("runs with 1 subscriber")

@@ -34,17 +34,18 @@ def built(broker: Broker, source: object, **options: Any) -> bool:
     return True
 
 
-@pytest.mark.soak_for(options={"ordered_by": "key", "dead_letter": None})  # the same values again
+@pytest.mark.slow
+@pytest.mark.cases("repetition", options={"ordered_by": "key", "dead_letter": None})  # the same values again
 @pytest.mark.filterwarnings("ignore:Possible nested set:FutureWarning")  # of a pattern that is no text
 @pytest.mark.parametrize(
     ("broker", "source"),
     [
-        pytest.param(RABBIT, RabbitQueue("q"), marks=pytest.mark.soak),
+        pytest.param(RABBIT, RabbitQueue("q"), marks=pytest.mark.repetition),
         (RABBIT, RabbitQueue("q", exchange=EVENTS, bind="k")),
         (RABBIT, RabbitQueue("q", type="classic")),
-        pytest.param(RABBIT, Stream("q", store=STORE), marks=pytest.mark.soak),
+        pytest.param(RABBIT, Stream("q", store=STORE), marks=pytest.mark.repetition),
         (RABBIT, Stream("q", store=STORE, exchange=EVENTS, bind="k")),
-        pytest.param(KAFKA, Topic("q"), marks=pytest.mark.soak),
+        pytest.param(KAFKA, Topic("q"), marks=pytest.mark.repetition),
         (KAFKA, Topic("q", retry_topic=True)),
         (POSTGRES, Queue("q")),
     ],

@@ -23,7 +23,6 @@ def twice(number: int) -> bytes:
     return BOM + b"%d" % (2 * number)
 
 
-@pytest.mark.soak
 async def test_every_kind_of_handler_reads_json_with_a_bom():
     seen = asyncio.Queue()
 

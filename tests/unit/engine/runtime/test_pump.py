@@ -655,6 +655,7 @@ async def test_dead_letters_are_published_and_confirmed_first() -> None:
     assert (counters.dead, counters.acked, counters.settled) == (3, 0, 3)
 
 
+@pytest.mark.slow
 async def test_the_original_stays_when_its_dead_letter_cannot_be_published() -> None:
     async def handle(order: Order) -> None:
         raise DeadLetter("for later")

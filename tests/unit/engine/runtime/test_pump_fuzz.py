@@ -222,6 +222,7 @@ class Trial:
                 assert first == sorted(first), f"the order of {key}: {numbers}"
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_fuzz(monkeypatch: pytest.MonkeyPatch) -> None:
     def soon(attempt: int) -> float:

@@ -85,7 +85,7 @@ async def test_middleware_cannot_make_a_success_of_a_lost_message(tmp_path, shap
     assert shop.calls == [(1, False)] * 2
 
 
-@pytest.mark.parametrize("thread", [False, pytest.param(True, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("thread", [False, pytest.param(True, marks=pytest.mark.repetition)])
 async def test_the_clock_tells_of_the_loss_before_any_timer(tmp_path, thread):
     shop, blocks = Shop(tmp_path, lease=1), [1.4]
 
@@ -198,7 +198,6 @@ def leave_a_mark(path: str) -> None:
         file.write("x")
 
 
-@pytest.mark.soak
 async def test_a_child_process_gets_no_lost_message_and_stays_free(tmp_path):
     shop = Shop(tmp_path)
 

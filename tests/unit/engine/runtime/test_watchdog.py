@@ -72,6 +72,7 @@ async def test_it_names_the_handler_the_message_and_the_line(
     assert [record.levelno for record in caplog.records if "event loop" in record.getMessage()] == [logging.WARNING] * 2
 
 
+@pytest.mark.slow
 async def test_once_for_each_block(caplog: pytest.LogCaptureFixture, reports: SimpleQueue[None]) -> None:
     @subscriber("orders", workers=2)
     async def blocks(order: Order) -> None:
@@ -102,6 +103,7 @@ async def test_a_batch_is_named_by_the_first_of_its_messages(
     assert "message m0, m1, m2, m3, m4 and 2 more: " in said(caplog)[0]
 
 
+@pytest.mark.slow
 async def test_what_is_no_worker_is_named_as_what_it_is(
     caplog: pytest.LogCaptureFixture, reports: SimpleQueue[None]
 ) -> None:
@@ -130,6 +132,7 @@ async def test_what_is_no_worker_is_named_as_what_it_is(
     assert second.startswith(f"a callback (handlers that run: {who}): blocks")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("reports_of_pauses")
 async def test_who_keeps_the_interpreter_is_told_afterwards(caplog: pytest.LogCaptureFixture) -> None:
     keeps: Any = ctypes.PyDLL(None).usleep  # calls through PyDLL do not let other threads run

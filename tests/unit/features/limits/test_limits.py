@@ -149,6 +149,7 @@ async def test_a_drain_does_not_wait_for_a_limit() -> None:
     assert seen == [0]
 
 
+@pytest.mark.slow
 async def test_the_wait_does_not_count_for_the_timeout() -> None:
     seen: list[int] = []
 

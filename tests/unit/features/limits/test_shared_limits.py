@@ -42,6 +42,7 @@ async def test_two_subscribers_share_it(limit: Limit) -> None:
     assert (seen.most, len(seen.done)) == (1, 4)
 
 
+@pytest.mark.slow
 async def test_a_schedule_and_a_subscriber_in_two_processes(tmp_path: Path) -> None:
     seen = Overlap()
 

@@ -212,7 +212,8 @@ class Trial:
             assert self.machine.leased == sum(e.until is not None for e in self.open.values())
 
 
-@pytest.mark.parametrize("seeds", [range(60), pytest.param(range(60, 1500), marks=pytest.mark.soak)])
+@pytest.mark.slow
+@pytest.mark.parametrize("seeds", [range(60), pytest.param(range(60, 1500), marks=pytest.mark.repetition)])
 def test_it_agrees_with_the_model(seeds):
     for seed in seeds:
         trial = Trial(seed)
@@ -302,6 +303,7 @@ def memory():
     tracemalloc.stop()
 
 
+@pytest.mark.slow
 def test_bytes_per_message(memory):
     before, machine = memory(), Machine()
     scan(machine, list(range(1, 101)) * 1200)
@@ -312,7 +314,8 @@ def test_bytes_per_message(memory):
     assert memory() - before <= 32 * 120_000
 
 
-@pytest.mark.parametrize("flood", [150_000, pytest.param(5_000_000, marks=pytest.mark.soak)])
+@pytest.mark.slow
+@pytest.mark.parametrize("flood", [150_000, pytest.param(5_000_000, marks=pytest.mark.repetition)])
 def test_a_flood_costs_no_memory_and_hides_no_key(memory, flood):
     before, machine, hashes = memory(), Machine(), packed([1 << 15] * 5000)
     for first in range(0, flood, 5000):

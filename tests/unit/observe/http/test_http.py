@@ -25,7 +25,7 @@ from streamfw.observe.http.server import address_of
 from tests.helpers import eventually_blocking
 from tests.unit.cli_rig import Running, Start, starting
 
-pytestmark = [pytest.mark.timeout(120), pytest.mark.slow]
+pytestmark = pytest.mark.timeout(120)
 TOKEN = "let-me-in"
 
 
@@ -75,6 +75,7 @@ def test_one_process(start: Start) -> None:
     assert running.end() == 0
 
 
+@pytest.mark.slow
 def test_a_blocked_event_loop(start: Start) -> None:
     running = start("service:app", "--http", "127.0.0.1:0", BODY="block")
     running.until_noted("began")
@@ -102,7 +103,6 @@ app = App(work, broker="memory://", stall_timeout=0.2, lifespan=lifespan)
 """
 
 
-@pytest.mark.soak
 def test_a_stalled_process_is_not_alive(start: Start, tmp_path: Path) -> None:
     (tmp_path / "stalling.py").write_text(STALLING)
     url = port_of(start("stalling:app", "--http", "127.0.0.1:0"))
@@ -111,7 +111,6 @@ def test_a_stalled_process_is_not_alive(start: Start, tmp_path: Path) -> None:
     assert (code, json.loads(body)["processes"][0]["responds"]) == (503, True)
 
 
-@pytest.mark.soak
 def test_an_app_that_waits_for_its_server_is_alive_and_not_ready(start: Start) -> None:
     running = start("service:away", "--http", "127.0.0.1:0")
     running.until_noted("tried")
@@ -120,7 +119,7 @@ def test_an_app_that_waits_for_its_server_is_alive_and_not_ready(start: Start) -
     assert get(f"{url}/health/ready")[0] == 503
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_several_processes_have_one_port(start: Start) -> None:
     running = start("service:app", "--workers", "2", "--http", "127.0.0.1:0")
     workers = running.until_runs(2)
@@ -135,6 +134,7 @@ def test_several_processes_have_one_port(start: Start) -> None:
     assert running.end() == 0
 
 
+@pytest.mark.slow
 def test_a_paused_subscriber_stays_paused_in_a_new_process(start: Start) -> None:
     running = start("service:app", "--workers", "2", "--http", "127.0.0.1:0", STREAMFW_HTTP_TOKEN=TOKEN)
     workers = running.until_runs(2)
@@ -156,7 +156,6 @@ def paused(url: str) -> list[str]:
     return re.findall(r"^streamfw_subscriber_paused\{.*\} (\d)\.0$", get(f"{url}/metrics")[1], re.MULTILINE)
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("options", [[], ["--workers", "2"]])
 def test_a_port_in_use(start: Start, options: list[str]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:

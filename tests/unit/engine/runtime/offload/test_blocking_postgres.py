@@ -18,7 +18,8 @@ from streamfw_postgres import PostgresBroker
 from tests.helpers import eventually, eventually_blocking, pumps_of
 from tests.services.postgres import Postgres
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.postgres]
+
 
 ROOT = Path(__file__).parents[5]
 SOON = 30.0

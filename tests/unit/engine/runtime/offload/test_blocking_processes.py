@@ -24,8 +24,6 @@ from tests.helpers import eventually, eventually_blocking, pumps_of
 from tests.unit import blocking_handlers as handlers
 from tests.unit.blocking_handlers import Done, Order
 
-pytestmark = pytest.mark.slow
-
 ROOT = Path(__file__).parents[5]
 SOON = 30.0  # seconds: an interpreter has to start, on a busy machine
 
@@ -87,7 +85,6 @@ async def letters(app: App, name: str, count: int = 1) -> list[str]:
 # ------------------------------------------------------------------ the same as any other handler
 
 
-@pytest.mark.soak
 async def test_it_takes_what_a_handler_takes_in_children_that_start_once() -> None:
     done = Finished()
     async with App(handlers.everything, done.handler).running() as app:
@@ -180,7 +177,6 @@ async def test_context_variables_stay_here() -> None:
 # ------------------------------------------------------------------ children that end
 
 
-@pytest.mark.soak
 async def test_a_child_that_is_killed_fails_its_message_alone(tmp_path: Path) -> None:
     async with App(handlers.stops).running() as app:
         for number in (1, 2):
@@ -200,7 +196,6 @@ async def test_a_child_that_is_killed_fails_its_message_alone(tmp_path: Path) ->
         assert pool(app).deaths == 1
 
 
-@pytest.mark.soak
 async def test_a_message_that_kills_its_child_each_time_goes_by_the_policy() -> None:
     async with App(handlers.kills_itself).running() as app:
         await app.publish("poison", Order(1), message_id="m1")
@@ -242,7 +237,7 @@ async def test_a_timeout_kills_the_child_and_all_that_it_started(tmp_path: Path)
         assert pool(app).deaths == 0, "it was we who ended it"
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_drain_kills_what_does_not_end_and_gives_it_back(tmp_path: Path) -> None:
     broker = MemoryBroker("memory://")
     app = App(handlers.stops, brokers={"default": broker}, drain_timeout=0.05)
@@ -258,7 +253,6 @@ async def test_a_drain_kills_what_does_not_end_and_gives_it_back(tmp_path: Path)
         await eventually(lambda: pumps_of(app)[0].counters.acked == 1)
 
 
-@pytest.mark.soak
 async def test_a_drain_lets_a_child_finish(tmp_path: Path) -> None:
     app = App(handlers.stops, drain_timeout=SOON)
     async with app.running():
@@ -282,7 +276,6 @@ async def test_the_signals_of_a_terminal_and_of_a_service_manager_do_not_reach_a
 # ------------------------------------------------------------------ starting, and the parent's end
 
 
-@pytest.mark.soak
 async def test_a_child_that_cannot_import_its_handler_fails_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("REFUSE_TO_BE_IMPORTED", "1")
     with pytest.raises(ExceptionGroup) as caught:
@@ -339,7 +332,6 @@ def script(tmp_path: Path, text: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-@pytest.mark.soak
 def test_handlers_of_a_script(tmp_path: Path) -> None:
     done = script(tmp_path, HEAD + 'if __name__ == "__main__":\n    app.run()\n')
     assert (done.returncode, done.stdout) == (0, "done 7 True\n"), done.stderr
@@ -379,7 +371,6 @@ def test_no_child_outlives_its_parent_however_that_ends(tmp_path: Path) -> None:
     eventually_blocking(lambda: not any(is_alive(pid) for pid in pids), SOON)
 
 
-@pytest.mark.soak
 async def test_a_large_body_and_a_large_result_go_both_ways() -> None:
     done = Finished()
     text = "x" * 5_000_000

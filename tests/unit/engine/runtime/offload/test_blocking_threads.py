@@ -491,7 +491,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_run_ends_the_process_with_what_runs_in_threads(tmp_path: Path) -> None:
     """One deadline and its grace, then the process ends: nothing is closed under a handler that lives."""
     (tmp_path / "shop.py").write_text(SHOP)
@@ -511,6 +511,7 @@ def test_run_ends_the_process_with_what_runs_in_threads(tmp_path: Path) -> None:
     assert "the lifespan was closed" not in out
 
 
+@pytest.mark.slow
 def test_no_thread_is_left_behind() -> None:
     before = set(threading.enumerate())
     done: list[int] = []

@@ -1,0 +1,38 @@
+name: test
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  make:
+    name: ${{ matrix.target }}
+    runs-on: ubuntu-latest
+    container: # Debian 12, as root, so that each target installs its server
+      image: ${{ matrix.image || 'python:3.11-bookworm' }}
+      options: --init # reaps the processes that tests kill
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        target:
+          - lint
+          - test-all BROKER=core
+          - test-all BROKER=postgres
+          - test-all BROKER=mysql
+          - test-all BROKER=kafka
+          - test-all BROKER=rabbit
+          - test-all BROKER=redis
+          - test-all BROKER=nats
+          - test-all BROKER=mixed
+          - browser
+        include:
+          - target: django
+            image: python:3.14-bookworm
+    steps:
+      - uses: actions/checkout@v4
+      - run: make ${{ matrix.target }}
