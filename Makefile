@@ -60,8 +60,9 @@ browser: .venv/.test .venv/.browser
 coverage: .venv/.test .venv/.coverage $(NEEDS_$(BROKER))
 	$(PY) $(PYTEST) $(if $(BROKER),$(TEST_ALL),--command test) --cov --cov-report term --cov-report html $(ARGS)
 
-# The second environments have no tools for the site, and no type checkers.
-NO_SITE := --deselect tests/unit/test_rendered_docs.py::test_the_site_builds_and_loads_nothing_from_elsewhere --ignore tests/unit/test_typing.py
+# The lowest environment has no tools for the site and no type checkers, and collects AsyncAPI's tests separately.
+NOT_ON_LOWEST := --deselect tests/unit/test_rendered_docs.py::test_the_site_builds_and_loads_nothing_from_elsewhere
+NOT_ON_LOWEST += --ignore tests/unit/test_typing.py --ignore tests/unit/test_commands.py --ignore tests/asyncapi
 
 # Where tests use Django. Each has "django" in its id. The newest environment has no browser.
 WITH_DJANGO := tests/django tests/transactions tests/own_tables tests/mysql tests/postgres/store tests/newcomer
@@ -86,7 +87,7 @@ lowest: $(NEEDS)
 	scripts/other-venv lowest
 	.cache/lowest/bin/python scripts/beside.py
 	$(if $(ARGS),,PYTHONPATH=$(CURDIR)/.cache/lowest/asyncapi .cache/lowest/bin/python -m pytest -n 2 tests/asyncapi)
-	TEST_RELEASES_PYTHON=$(CURDIR)/$(PY) .cache/lowest/bin/python $(PYTEST) $(TEST_ALL) $(NO_SITE) --ignore tests/asyncapi $(ARGS)
+	TEST_RELEASES_PYTHON=$(CURDIR)/$(PY) .cache/lowest/bin/python $(PYTEST) $(TEST_ALL) $(NOT_ON_LOWEST) $(ARGS)
 
 # Ten minutes for each of our parsers. ARGS='--seconds 20 --only journal' is shorter.
 fuzz: .venv/.test .venv/.fuzz

@@ -160,3 +160,4 @@ nav:
       - architecture.md
       - writing-a-broker.md
       - files/CONTRIBUTING.md
+      - files/tests/README.md

@@ -1,7 +1,7 @@
 """Run cases of the combination suite.
 
 python -m tests.combinations source=kafka inbox=done    one case; other axes have their first value
-python -m tests.combinations --pairwise                 every pair of values; `make test` runs a part of these
+python -m tests.combinations --pairwise                 every pair of values; `make test-all` runs a part of these
 python -m tests.combinations --random 50 --seed 7       random cases; with axis=value, only such ones
 python -m tests.combinations --random 1000 --half-broken --directory DIR
                                                         each with one half broken part; run it again to resume

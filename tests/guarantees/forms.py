@@ -148,7 +148,7 @@ FORMS = {
     **{f"stored_{server}": Form(server, app_store="db") for server in ("kafka", "rabbit", "redis", "nats")},
 }
 
-# Only the promises run on these, in the soak. The other tests reach a server through one proxy, or replace it.
+# Only the promises run on these, in the matrix. The other tests reach a server through one proxy, or replace it.
 ONLY_PROMISES = {"redis_cluster"}
 
 # What build() refuses: the cells as a regular expression, and words of the error.

@@ -1,4 +1,4 @@
-"""The promises of the conformance kit, on every form."""
+"""The promises of the conformance kit, on every broker."""
 
 import pytest
 
@@ -72,7 +72,7 @@ def _cells_of(name):
     order = named[0].partition("-")[2] if named else "none"
     for form in _DEFAULT_FORMS:
         cell = f"{form}-{order}"
-        if cell in among and broker_of(cell) not in map(broker_of, named):
+        if cell in among and not any(other.startswith(broker_of(cell)) for other in named):
             named.append(cell)
     return cases_of(name, named, among, marks=pytest.mark.slow if name in _SLOW else ())
 

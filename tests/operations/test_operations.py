@@ -18,7 +18,7 @@ QUEUES = [name for name in CELLS if not name.startswith("postgres_wal")]  # a re
 SEEDS = int(os.environ.get("TEST_SEEDS", "1"))
 PER_SEED = 20
 
-# The number of histories in `make test`.
+# The number of histories outside the matrix.
 SLICE = {
     "memory-none": 12,
     "memory-key": 12,
@@ -34,7 +34,7 @@ SLICE = {
 
 
 def seeded_cases():
-    """Every test of the soak has a seed of its own."""
+    """Every test of the matrix has a seed of its own."""
     for cell, count in SLICE.items():
         yield pytest.param(cell, count, 0, id=cell)
     for number, cell in enumerate(QUEUES * SEEDS, start=1):

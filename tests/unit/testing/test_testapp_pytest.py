@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.newcomer.blocks import ROOT, Page
 
 pytestmark = pytest.mark.slow
