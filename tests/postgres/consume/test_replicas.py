@@ -165,18 +165,23 @@ async def test_replicas_listen_again_some_time_after_the_traffic(service, patien
     await eventually(lambda: all(one.listener._turns.channels == one.listener._channels for one in others))
 
 
-@pytest.mark.long
-async def test_a_retry_that_is_stored_during_a_drain_wakes_another_replica(service, patient):
+@pytest.mark.slow
+async def test_a_retry_that_is_stored_during_a_drain_wakes_another_replica(service, patient, monkeypatch):
     first, second = await service.start(2, "q", q={"backoff": Backoff(first=0.1, max=0.1)})
     await service.send(SLOW)
     first.fails = True
 
     async def fail_after_the_takeover():
-        await eventually(lambda: second.place == "first" and second.rests)
+        poller = second.sources[0]._connection.poller
+        await eventually(lambda: second.place == "first" and not poller._asked)
+        await poller._role.fetch("select")  # waits for the poll of the takeover, which could find the retry too
+        await eventually(lambda: second.rests)
         first.go_on.set()
 
     failing = asyncio.create_task(fail_after_the_takeover())
+    monkeypatch.setattr(LINE + "_SAMPLES", 3)  # with `patient` alone, a replica keeps its place while it drains
     await first.exit.aclose()
+    assert first.go_on.is_set(), "the drain has timed out, so no retry was stored"
     await failing
     await eventually(lambda: SLOW in second.seen)
 
