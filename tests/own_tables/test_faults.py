@@ -373,15 +373,16 @@ async def test_any_error_of_the_query_concerns_one_row(db):
     await passed_over(db, jobs(query=f"select id, {(await db.odd()).format(n='n')} as n from claimed"))
 
 
-@pytest.mark.slow
 @without("advisory")
-async def test_any_error_of_an_own_statement_concerns_one_row(db, form):
+async def test_any_error_of_an_own_statement_concerns_one_row(db, form, caplog):
     await db.fill(6)
     own = f"insert into effect select {(await db.odd()).format(n='n')} from job where id = :id"
     async with db.running(handler_of(jobs(form, on_done=own), workers=6)) as app:
         await db.finished(5)
         await eventually(lambda: "refuses the outcome of message 'job:3'" in pumps_of(app)[0].health().detail)
-    assert await db.column("select n from effect order by n") == [1, 2, 4, 5, 6]
+        assert await db.column("select n from effect order by n") == [1, 2, 4, 5, 6]
+        await db.sql("update job set n = 7 where id = 3")  # or the drain would try that outcome until its timeout
+    assert "refuses the outcome of message 'job:3'" in caplog.text
 
 
 @without("sqlite", "postgres", "lease")
