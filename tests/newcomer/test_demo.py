@@ -177,7 +177,8 @@ def test_demo_on_nats_agrees_although_a_worker_is_killed(own_nats: Nats) -> None
         ("amqp://me:secret@127.0.0.1:1", "127.0.0.1:1"),
     ],
 )
-def test_demo_says_what_is_wrong_with_a_url(broker: str, says: str) -> None:
+def test_demo_says_what_is_wrong_with_a_url(broker: str, says: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("STREAMFW_WAIT", "2")
     done = run_demo(broker, "--json")
     assert done.returncode == 1
     assert says in done.stderr
