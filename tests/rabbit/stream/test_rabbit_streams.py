@@ -422,7 +422,8 @@ async def test_a_process_that_is_killed_is_followed_from_what_it_stored(rabbit: 
         process.kill()
         handled += [int(line) for line in (await process.stdout.read()).split()]
         await process.wait()
-        async with reader(on, "killed") as successor:
+        # After a crash, a source delivers only as many unsettled messages at once as there are workers.
+        async with reader(on, "killed", workers=500) as successor:
             taken = await successor.take(1)
             (begin,) = offsets(taken)
             taken += await successor.take(500 - begin - 1)
