@@ -8,6 +8,8 @@ from contextlib import closing
 import pytest
 from botocore.exceptions import BotoCoreError
 
+from streamfw_postgres import PostgresBroker
+
 from .kit import bodies, client, entries, refused
 
 pytestmark = [pytest.mark.slow, pytest.mark.postgres, pytest.mark.xdist_group("sqs")]
@@ -274,14 +276,16 @@ def test_a_client_that_has_gone_takes_no_message(server):
     assert [one["Attributes"]["ApproximateReceiveCount"] for one in queue.poll()] == ["1"]
 
 
-@pytest.mark.long
-@pytest.mark.timeout(1800)  # ten thousand requests
-async def test_too_many_messages_in_flight(server, store, threads):
+async def test_too_many_messages_in_flight(server, store):
     queue = server.queue()
     await store.administer(f"select streamfw.publish('{queue.name}', 'x'::bytea) from generate_series(0, 100000)")
     held = 0
-    while held < 99_000:
-        held += sum(threads.map(lambda _: len(queue.receive(AttributeNames=[])), range(100)))
+    async with PostgresBroker(store.dsn).connect() as connection:  # as a second server, but not ten at a time
+        stored = await (await connection.sqs_catalog()).get(queue.name)
+        reader = await stored.open()
+        while held < 99_900:
+            held += len(await reader.receive(min(1000, 99_900 - held), 3600))
+        await reader.close()
     while held < 100_000:
         held += len(last := queue.receive())
     with refused("OverLimit"):
