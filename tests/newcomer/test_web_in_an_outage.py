@@ -30,6 +30,7 @@ async def web_process(broker):
     command = [sys.executable, "-m", "uvicorn", "web:api", "--port", str(port)]
     with LOG.open("ab") as log:  # noqa: ASYNC230
         environ = {**os.environ, "PYTHONPATH": str(ROOT), URL: broker}
+        environ["STREAMFW_DRAIN_TIMEOUT"] = "1"  # in the outage, a drain may wait for the broker until this timeout
         process = await create_subprocess_exec(*command, env=environ, stdout=log, stderr=STDOUT)
     try:
         async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", timeout=60, trust_env=False) as client:
@@ -115,5 +116,5 @@ async def test_on_rabbitmq(rabbit):
 @pytest.mark.long
 @pytest.mark.kafka
 async def test_on_kafka(own_kafka):
-    url = f"{own_kafka.facts.url}?create_topics=true"
+    url = f"{own_kafka.facts.url}?create_topics=true&session_timeout=6"  # the first process cannot leave its group
     await follow_the_page(url, lambda: to_thread(own_kafka.stop), lambda: to_thread(own_kafka.start))
