@@ -48,28 +48,33 @@ def broker_of(name):
     return FORMS[name.partition("-")[0]].server.removesuffix("_cluster")
 
 
-def cells(named, among=CELLS):
-    """Run a test in the `named` cells. The matrix adds some of `among`; see `rotated`."""
+def cells(named, among=CELLS, needs=None):
+    """Run a test in the `named` cells. The matrix adds one of `among` for each other broker and order.
+
+    `needs`: the feature of `REFUSED` that the test is about.
+    """
 
     def parametrize(test):
-        return pytest.mark.parametrize("cell_name", cases_of(test.__name__, named.split(), among))(test)
+        names = named.split()
+        assert set(names) <= set(among), names
+        further = rotated(test.__name__, among, needs, covered=names)
+        return pytest.mark.parametrize("cell_name", cases_of(names, further))(test)
 
     return parametrize
 
 
-def cases_of(test_name, named, among, marks=()):
-    """Return the cases of a test. The named cells get the `marks`."""
-    assert set(named) <= set(among), named
+def cases_of(named, further, marks=()):
+    """Return the `named` cells with the `marks`, and the `further` ones as repetitions."""
     NAMED.update(named)
     cases = [pytest.param(name, marks=marks) for name in named]
-    for name in rotated(test_name, named, among):
-        if name not in named:
-            cases.append(pytest.param(name, marks=pytest.mark.repetition))
-    return cases
+    return cases + [pytest.param(name, marks=pytest.mark.repetition) for name in further if name not in named]
 
 
-def rotated(test_name, named, among):
-    """Return one cell for each broker and order. The forms take turns from test to test, unless one is named."""
+def rotated(test_name, among, needs=None, covered=()):
+    """Return one cell for each broker and order that `covered` lacks. The forms take turns from test to test.
+
+    A form that refuses the needed feature has its turn only if all forms of its broker do.
+    """
     if _ROTATION == "all":
         return among
     alternatives = defaultdict(list)
@@ -78,9 +83,11 @@ def rotated(test_name, named, among):
 
     chosen = []
     for (_, order), names in alternatives.items():
-        turn = zlib.crc32(test_name.encode()) + int(_ROTATION) + (order == "key")
-        choices = [name for name in names if name in named] or names
-        chosen.append(choices[turn % len(choices)])
+        able = [name for name in names if not needs or not refusal(name, needs)]
+        choices = able or names
+        if set(choices).isdisjoint(covered):
+            turn = zlib.crc32(test_name.encode()) + int(_ROTATION) + (order == "key")
+            chosen.append(choices[turn % len(choices)])
     return chosen
 
 

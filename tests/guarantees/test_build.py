@@ -2,12 +2,12 @@
 
 import pytest
 
-from streamfw import Publisher
+from streamfw import Limit, Publisher
 from streamfw.observe.promises import PROMISES, exceptions_of
 from streamfw.testing.conformance._cell import subscription_of
 
 from . import test_crashes, test_order, test_outcomes, test_promises, test_sharing, test_waiting  # noqa: F401, they fill NAMED
-from .cell import ALL, NAMED, PROMISING, assert_refused, plan_of, refusal
+from .cell import ALL, CELLS, NAMED, PROMISING, assert_refused, plan_of, refusal
 from .forms import FORMS, ONLY_PROMISES
 from .service import Service
 
@@ -23,6 +23,24 @@ def test_build_reports_all_mistakes_together(name):
     async def misspelt(number: int) -> None: ...
 
     assert_refused(app, "wrokers", "missing", *filter(None, [refusal(name, "order")]))
+
+
+FEATURES = {
+    "passing a retry": {"retries_hold_key": False},
+    "max_age": {"max_age": 1},
+    "groups": {"groups": ("main", "other")},
+    "limit": {"limit": Limit(2)},
+    "limit by key": {"limit": Limit(2, by="key")},
+    "transactions": {"transactional": True},
+    "order by partition": {"ordered_by": "partition"},
+}
+
+
+@pytest.mark.parametrize("feature", FEATURES)
+def test_each_form_refuses_what_it_lacks(feature):
+    for name in CELLS:
+        if words := refusal(name, feature):
+            assert_refused(Service(plan_of(name, **FEATURES[feature]), None).app, words)
 
 
 def test_the_slice_has_every_form():

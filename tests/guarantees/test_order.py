@@ -10,7 +10,7 @@ from .cell import cells
 from .service import BESIDE
 
 
-@cells("postgres_own_advisory-key")
+@cells("postgres_own_advisory-key", needs="passing a retry")
 async def test_later_messages_pass_a_retry_if_it_need_not_hold_its_key(cell):
     if cell.refuses("passing a retry", retries_hold_key=False):
         return
@@ -21,7 +21,7 @@ async def test_later_messages_pass_a_retry_if_it_need_not_hold_its_key(cell):
 
 
 @pytest.mark.slow
-@cells("postgres_rowlock-none")
+@cells("postgres_rowlock-none", needs="limit")
 async def test_a_limit_holds_over_all_processes(cell):
     options = {"limit": Limit(2), "workers": 4}
     if cell.refuses("limit", **options):
@@ -37,7 +37,7 @@ async def test_a_limit_holds_over_all_processes(cell):
     assert max(accumulate(1 if entry.kind == "begin" else -1 for entry in steps)) <= 2
 
 
-@cells("memory-key")
+@cells("memory-key", needs="limit")
 async def test_a_rate_outlasts_a_restart(cell):
     store = BESIDE if cell.form.startswith(("kafka", "rabbit")) else None
     options = {"limit": Limit(3, per=3600, store=store), "beside": "sqlite"}

@@ -91,7 +91,9 @@ async def test_only_the_failed_part_of_a_batch_comes_again(cell):
     assert 1 < max(len(batch.items) for batch in cell.ledger.of("batch")) <= 4
 
 
-@cells("kafka_plain-none", [name for name in CELLS if not name.startswith("postgres_wal")])  # a change cannot expire
+@cells(
+    "kafka_plain-none", [name for name in CELLS if not name.startswith("postgres_wal")], needs="transactions"
+)  # a change cannot expire
 async def test_a_transactional_batch_commits_without_the_messages_that_left_it(cell):
     if cell.refuses("transactions", transactional=True):
         return
@@ -157,7 +159,7 @@ async def test_a_transaction_commits_once_when_middleware_repeats_its_failed_han
     assert shop.got == [1]
 
 
-@cells("sqlite_own-key stored_kafka-key stored_rabbit-none")
+@cells("sqlite_own-key stored_kafka-key stored_rabbit-none", needs="transactions")
 async def test_a_transaction_commits_what_its_handler_publishes_with_the_message(cell):
     if cell.refuses("transactions", transactional=True):
         return

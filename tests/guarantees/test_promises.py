@@ -4,11 +4,12 @@ import pytest
 
 from streamfw.testing.conformance import PromiseConformance
 
-from .cell import PROMISING, broker_of, cases_of
+from .cell import PROMISING, broker_of, cases_of, rotated
 from .conftest import running_cell
 from .refusing import refusing
 
 # Outside the matrix, each promise runs once on every broker: in a cell of `_NAMED`, or else on the default form.
+# The matrix adds another form of each broker, without and with an order.
 _DEFAULT_FORMS = [
     "memory",
     "sqlite_lease",
@@ -19,11 +20,15 @@ _DEFAULT_FORMS = [
     "redis",
     "nats",
 ]
+_ROW_LOCKS = "postgres_rowlock-none"  # a main form, which would rarely have its turn among the nine of Postgres
 _NAMED = {
+    "test_a_running_process_takes_over_from_a_dead_one": "postgres_lease-none postgres_rowlock-none",
     "test_at_least_once": "postgres_rowlock-none mysql_lease-key nats-key",
     "test_a_crash_counts_as_an_attempt": "sqlite_own-none postgres_advisory-key",
     "test_a_killer_takes_no_other_with_it": "rabbit_quorum-key redis-none",
-    "test_order_holds_and_nothing_repeats_while_processes_come_and_go": "rabbit_stream-key kafka_plain-key",
+    "test_order_holds_and_nothing_repeats_while_processes_come_and_go": (
+        "rabbit_stream-key rabbit_quorum-key kafka_plain-key"
+    ),
     "test_a_stop_repeats_nothing_behind_an_unfinished_message": "postgres_wal-key",
     "test_free_processes_share_a_backlog": "shared_log-key",
     "test_a_free_process_gets_what_waits_behind_a_long_job": "rabbit_quorum-none",
@@ -32,7 +37,9 @@ _NAMED = {
     "test_early_messages_reach_every_group_of_the_first_app": "redis-none mysql_rowlock-none",
     "test_a_new_group_gets_only_new_messages": "sqlite_lease-none",
     "test_a_waiting_key_holds_back_no_other": "rabbit_classic-key sqlite_lease-key",
-    "test_a_waiting_key_holds_back_no_other_transaction": "kafka_plain-key",
+    "test_a_waiting_key_holds_back_no_other_transaction": (
+        "kafka_plain-key stored_rabbit-key stored_redis-key stored_nats-key"
+    ),
     "test_a_waiting_message_holds_back_its_partition": "postgres_wal-key",
     "test_a_backlog_behind_a_limit_holds_back_no_other": "memory-none",
     "test_a_backlog_beyond_held_is_passed_over_or_named": "redis-key postgres_own_lease-key",
@@ -40,9 +47,18 @@ _NAMED = {
     "test_the_count_outlasts_its_process": "kafka_retry-none mysql_own_lease-key",
     "test_a_waiting_retry_keeps_its_last_error": "redis-none",
     "test_a_handler_that_the_shutdown_cancels_has_not_failed": "mysql_lease-none",
-    "test_no_attempt_begins_after_the_deadline": "redis-none postgres_own_rowlock-none",
+    "test_no_attempt_begins_after_the_deadline": "redis-none postgres_own_rowlock-none postgres_lease-none",
     "test_a_requeued_letter_has_no_deadline": "redis-none",
     "test_a_request_gets_its_own_reply": "redis-key",
+}
+_NEEDS = {
+    "test_a_new_group_gets_only_new_messages": "groups",
+    "test_a_waiting_key_holds_back_no_other_transaction": "transactions",
+    "test_a_waiting_message_holds_back_its_partition": "order by partition",
+    "test_each_group_gets_its_messages_and_only_those": "groups",
+    "test_early_messages_reach_every_group_of_the_first_app": "groups",
+    "test_no_attempt_begins_after_the_deadline": "max_age",
+    "test_the_age_of_a_requeued_letter_starts_again": "max_age",
 }
 _SLOW = {  # each waits for several leases or restarts
     "test_a_live_process_keeps_its_messages",
@@ -74,11 +90,15 @@ def _cells_of(name):
         cell = f"{form}-{order}"
         if cell in among and not any(other.startswith(broker_of(cell)) for other in named):
             named.append(cell)
-    return cases_of(name, named, among, marks=pytest.mark.slow if name in _SLOW else ())
+    assert set(named) <= set(among), named
+    further = rotated(name, [cell for cell in among if cell not in named], _NEEDS.get(name))
+    if _ROW_LOCKS in among and _ROW_LOCKS not in further:
+        further.append(_ROW_LOCKS)
+    return cases_of(named, further, marks=pytest.mark.slow if name in _SLOW else ())
 
 
 _CELLS = {name: _cells_of(name) for name in dir(PromiseConformance) if name.startswith("test_")}
-assert _NAMED.keys() | _AMONG.keys() | _SLOW <= _CELLS.keys()
+assert _NAMED.keys() | _AMONG.keys() | _NEEDS.keys() | _SLOW <= _CELLS.keys()
 
 
 @pytest.mark.cases("repetition", how="move")

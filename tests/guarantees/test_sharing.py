@@ -33,7 +33,7 @@ LIMITS = {
 
 
 @pytest.mark.slow
-@cells("sqlite_lease-none postgres_lease-key")
+@cells("sqlite_lease-none postgres_lease-key", needs="limit")
 @pytest.mark.parametrize(
     "kind", ["running", *(pytest.param(kind, marks=pytest.mark.repetition) for kind in [*LIMITS][1:])]
 )

@@ -13,7 +13,7 @@ from .service import BESIDE
 
 
 @pytest.mark.slow
-@cells("postgres_lease-none stored_redis-none stored_nats-none")
+@cells("postgres_lease-none stored_redis-none stored_nats-none", needs="limit by key")
 async def test_keys_that_wait_for_a_limit_hold_back_no_other(cell):
     store = BESIDE if cell.form.startswith(("kafka", "rabbit")) else None
     options = {"limit": Limit(1, per=3600, by="key", store=store), "workers": 4, "beside": "sqlite"}
