@@ -29,7 +29,7 @@ def share(monkeypatch, broker_type, source_of):
         monkeypatch.setattr(owner, method, shared)
 
     wrap(broker_type, "capabilities_of")
-    for method in ("open", "queues", "peek"):
+    for method in ("open", "create_group", "queues", "peek"):
         wrap(broker_type.connection_type, method)
 
 

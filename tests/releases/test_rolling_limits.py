@@ -72,6 +72,7 @@ def url(kind, request, tmp_path):
 )
 def test_an_old_and_a_new_process_keep_a_limit_together(release, url, order, first, limits, tmp_path):
     limit, hold = int(limits.split()[0]), tmp_path / "hold"
+    part = limit // int(limits.split()[-1])  # 2c68d70f holds whole parts of the limit, even if it uses half of one
     deploy = Deploy(release, tmp_path, [url, order, *limits.split()])
     hold.touch()
     with ExitStack() as processes:
@@ -84,7 +85,7 @@ def test_an_old_and_a_new_process_keep_a_limit_together(release, url, order, fir
         eventually_blocking(lambda: deploy.count("end") == 100, 120)
         hold.touch()
         publisher.stdin.write(b"100\n")
-        eventually_blocking(lambda: deploy.running()[-1] == limit)
+        eventually_blocking(lambda: deploy.running()[-1] > limit - part)
         time.sleep(1.5)  # for a handler that must not begin
         hold.unlink()
         eventually_blocking(lambda: deploy.count("end") == 200, 120)
