@@ -137,7 +137,8 @@ class Outcomes(Generic[Row]):
             first = await self._around_refusals(settlements[:half], settle)
             return [*first, *await self._around_refusals(settlements[half:], settle)]
         (row,) = self._rows(settlements)
-        if row.id not in self._refused:
+        noted = self._refused.get(row.id)
+        if noted is None or noted[0] is not row:
             self._table.log.warning("%s", why)
         self._note_trouble(row, why)
         return [SettleBlocked(row, why)]
