@@ -40,29 +40,29 @@ $(foreach server,$(SERVERS),$(eval NEEDS_$(server) := .venv/.$(server)-server))
 NEEDS_mixed := $(SERVERS:%=.venv/.%-server) .venv/.lint .venv/.tools
 NEEDS := .venv/.test $(NEEDS_$(or $(BROKER),mixed))
 
-PYTEST = -m pytest -n $(WORKERS) --dist loadgroup $(if $(BROKER),--broker '$(BROKER)')
-TEST_ALL := --command test --command test-rest
+PYTEST = -m pytest -n $(WORKERS) --dist loadgroup $(if $(BROKER),--broker='$(BROKER)')
+TEST_ALL := --command=test --command=test-rest
 
 test: .venv/.test
-	$(PY) $(PYTEST) --command test $(ARGS)
+	$(PY) $(PYTEST) --command=test $(ARGS)
 
 test-all: $(NEEDS)
 	$(PY) $(PYTEST) $(TEST_ALL) $(ARGS)
 
 # `test-rest` is `test-all` without `test`.
 test-rest matrix: $(NEEDS)
-	$(PY) $(PYTEST) --command $@ $(ARGS)
+	$(PY) $(PYTEST) --command=$@ $(ARGS)
 
 browser: .venv/.test .venv/.browser
-	$(PY) -m pytest --command browser $(ARGS)
+	$(PY) -m pytest --command=browser $(ARGS)
 
 # The branches that `make test` reaches, or `make test-all` with a BROKER.
 coverage: .venv/.test .venv/.coverage $(NEEDS_$(BROKER))
-	$(PY) $(PYTEST) $(if $(BROKER),$(TEST_ALL),--command test) --cov --cov-report term --cov-report html $(ARGS)
+	$(PY) $(PYTEST) $(if $(BROKER),$(TEST_ALL),--command=test) --cov --cov-report term --cov-report html $(ARGS)
 
-# The lowest environment has no tools for the site and no type checkers, and collects AsyncAPI's tests separately.
-NOT_ON_LOWEST := --deselect tests/unit/test_rendered_docs.py::test_the_site_builds_and_loads_nothing_from_elsewhere
-NOT_ON_LOWEST += --ignore tests/unit/test_typing.py --ignore tests/unit/test_commands.py --ignore tests/asyncapi
+# The second environments lack the packages for the site, the type checkers, and a collection of all tests.
+NOT_ELSEWHERE := --deselect tests/unit/test_rendered_docs.py::test_the_site_builds_and_loads_nothing_from_elsewhere
+NOT_ELSEWHERE += --ignore tests/unit/test_typing.py --ignore tests/unit/test_commands.py
 
 # Where tests use Django. Each has "django" in its id. The newest environment has no browser.
 WITH_DJANGO := tests/django tests/transactions tests/own_tables tests/mysql tests/postgres/store tests/newcomer
@@ -70,15 +70,15 @@ NO_BROWSER := --ignore tests/django/test_admin_in_a_browser.py
 NEWEST := .cache/newest/bin/python
 
 # Django's tests on the newest Django and the newest Python that can be installed, or on NEWEST_PYTHON.
-django: $(NEEDS)
+django: .venv/.test $(NEEDS_postgres) $(NEEDS_mysql) $(NEEDS_redis)
 	scripts/other-venv newest
 	$(NEWEST) $(PYTEST) -k django $(WITH_DJANGO) $(NO_BROWSER) $(ARGS)
 	@echo "passed on $$($(NEWEST) --version) with Django $$($(NEWEST) -m django --version)"
 
 # The core and SQLite on that Python. Then a slice of the tests on conda-forge's servers, and on a current NATS.
 newest: django
-	$(NEWEST) $(PYTEST) --command test tests/unit tests/conformance/test_memory.py $(ARGS)
-	$(NEWEST) $(PYTEST) --broker core tests/sqlite tests/own_tables tests/conformance/test_sqlite.py tests/faults/test_sqlite_faults.py $(ARGS)
+	$(NEWEST) $(PYTEST) $(TEST_ALL) --broker=core tests/unit tests/conformance/test_memory.py $(NOT_ELSEWHERE) --ignore tests/unit/benchmarks $(ARGS)
+	$(NEWEST) $(PYTEST) --broker=core tests/sqlite tests/own_tables tests/conformance/test_sqlite.py tests/faults/test_sqlite_faults.py $(ARGS)
 	scripts/newest-servers $(ARGS)
 
 # Resolves all extras beside other packages. Then the tests of `make test-all` on the lowest versions that pyproject.toml
@@ -87,7 +87,7 @@ lowest: $(NEEDS)
 	scripts/other-venv lowest
 	.cache/lowest/bin/python scripts/beside.py
 	$(if $(ARGS),,PYTHONPATH=$(CURDIR)/.cache/lowest/asyncapi .cache/lowest/bin/python -m pytest -n 2 tests/asyncapi)
-	TEST_RELEASES_PYTHON=$(CURDIR)/$(PY) .cache/lowest/bin/python $(PYTEST) $(TEST_ALL) $(NOT_ON_LOWEST) $(ARGS)
+	TEST_RELEASES_PYTHON=$(CURDIR)/$(PY) .cache/lowest/bin/python $(PYTEST) $(TEST_ALL) $(NOT_ELSEWHERE) --ignore tests/asyncapi $(ARGS)
 
 # Ten minutes for each of our parsers. ARGS='--seconds 20 --only journal' is shorter.
 fuzz: .venv/.test .venv/.fuzz

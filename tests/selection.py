@@ -38,7 +38,15 @@ _SOLE_CASE = pytest.StashKey[bool]()
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--command", action="append", choices=COMMANDS, help="run only the cases of this make target")
-    parser.addoption("--broker", choices=BROKERS, help="run only this broker's cases; `core` has memory and SQLite")
+    parser.addoption("--broker", help=f"run only the cases of this broker: {', '.join(BROKERS)}")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    broker = config.getoption("--broker")
+    if broker not in (None, *BROKERS):
+        raise pytest.UsageError(f"BROKER must be one of {', '.join(BROKERS)}. Memory and SQLite are in core")
+    if broker not in (None, "core", _EMBEDDED) and config.getoption("--command") == ["test"]:
+        raise pytest.UsageError(f"`make test` has no tests of {broker}: run `make test-all BROKER={broker}`")
 
 
 def command_of(item: pytest.Item) -> str:

@@ -27,7 +27,7 @@ from tests.services import kafka as services
 from tests.services._homes import free_port
 from tests.services.kafka import ONE, Kafka, OwnKafka
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.kafka, pytest.mark.slow]
 
 # The other tests use these servers all the time.
 
@@ -78,7 +78,6 @@ async def read(bootstrap: str, topic: str, count: int) -> list[bytes]:
 # ---------------------------------------------------------------------- the shared one
 
 
-@pytest.mark.kafka
 async def test_passwords_are_not_shown(kafka: Kafka) -> None:
     assert {login.mechanism for login in kafka.logins.values()} == set(MECHANISMS)
     for each in kafka.logins.values():
@@ -90,7 +89,6 @@ async def test_passwords_are_not_shown(kafka: Kafka) -> None:
 # ---------------------------------------------------------------------- a server of one's own
 
 
-@pytest.mark.kafka
 async def test_a_server_of_ones_own_keeps_address_and_data_over_everything(own_kafka: OwnKafka) -> None:
     facts = own_kafka.facts
     topic = await facts.create_topic("kept", partitions=1)
@@ -111,7 +109,6 @@ async def test_a_server_of_ones_own_keeps_address_and_data_over_everything(own_k
     assert await read(facts.bootstrap, topic, len(values)) == values
 
 
-@pytest.mark.kafka
 async def test_a_frozen_node_answers_nothing_until_it_is_thawed(own_kafka: OwnKafka) -> None:
     facts = own_kafka.facts
     async with admin(facts.bootstrap) as client:
@@ -126,7 +123,6 @@ async def test_a_frozen_node_answers_nothing_until_it_is_thawed(own_kafka: OwnKa
         assert (await answer)["brokers"]
 
 
-@pytest.mark.kafka
 async def test_clients_come_by_way_of_a_proxy(own_kafka: OwnKafka) -> None:
     facts = own_kafka.facts
     topic = await facts.create_topic("far", partitions=1)
@@ -141,7 +137,6 @@ async def test_clients_come_by_way_of_a_proxy(own_kafka: OwnKafka) -> None:
         assert await read(facts.bootstrap, topic, 2) == [b"one", b"two"]
 
 
-@pytest.mark.kafka
 async def test_a_server_may_have_settings_of_its_own_and_be_left_frozen(services_directory: Path) -> None:
     with services.own(ONE, services_directory, settings={"auto.create.topics.enable": "true"}) as server:
         await write(server.facts.bootstrap, "made", b"by writing")
@@ -152,7 +147,6 @@ async def test_a_server_may_have_settings_of_its_own_and_be_left_frozen(services
     assert not any(psutil.pid_exists(pid) for pid in pids)
 
 
-@pytest.mark.kafka
 def test_a_server_that_does_not_come_up_says_why(services_directory: Path) -> None:
     with (
         pytest.raises(pytest.fail.Exception, match=r"(?s)node 1 ended while it started:.*no\.such\.Reporter"),
@@ -164,7 +158,6 @@ def test_a_server_that_does_not_come_up_says_why(services_directory: Path) -> No
 # ---------------------------------------------------------------------- three nodes
 
 
-@pytest.mark.kafka
 async def test_three_nodes_serve_while_one_is_lost(own_kafka_cluster: OwnKafka) -> None:
     facts = own_kafka_cluster.facts
     topic = await facts.create_topic("kept", partitions=1)
@@ -184,7 +177,6 @@ async def test_three_nodes_serve_while_one_is_lost(own_kafka_cluster: OwnKafka) 
 # ---------------------------------------------------------------------- their lives
 
 
-@pytest.mark.kafka
 async def test_one_server_for_all_users_that_the_last_removes(temporary: Path) -> None:
     with services.shared(ONE, temporary / "run") as first:
         with services.shared(ONE, temporary / "run") as second:
@@ -221,7 +213,6 @@ async def use_in(temporary: Path) -> asyncio.subprocess.Process:
     )
 
 
-@pytest.mark.kafka
 @pytest.mark.parametrize("main_class", ["kafka.tools.StorageTool", "kafka.Kafka"])
 async def test_a_worker_that_is_killed_while_it_starts_the_server(temporary: Path, main_class: str) -> None:
     process = await use_in(temporary)
@@ -249,7 +240,6 @@ async def test_what_a_killed_run_left_is_removed_by_the_next(temporary: Path) ->
     assert nodes_in(temporary) == []
 
 
-@pytest.mark.kafka
 async def test_a_port_that_somebody_took_meanwhile(
     temporary: Path, monkeypatch: pytest.MonkeyPatch, kafka: Kafka
 ) -> None:
@@ -265,7 +255,6 @@ async def test_a_port_that_somebody_took_meanwhile(
 # ---------------------------------------------------------------------- what it is made of
 
 
-@pytest.mark.kafka
 def test_java_and_maven_that_are_missing_are_named(temporary: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def without(missing: str, name: str) -> str | None:
         return None if name == missing else which(name)
@@ -283,7 +272,6 @@ def test_java_and_maven_that_are_missing_are_named(temporary: Path, monkeypatch:
             services.java_tool("org.apache.kafka.tools.ConsoleProducer")
 
 
-@pytest.mark.kafka
 def test_a_java_that_is_too_old_is_named(temporary: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     old = temporary / "java"
     old.write_text("#!/bin/sh\necho 'openjdk version \"11.0.2\"' >&2\n")
@@ -293,7 +281,6 @@ def test_a_java_that_is_too_old_is_named(temporary: Path, monkeypatch: pytest.Mo
         services.java_tool("org.apache.kafka.tools.ConsoleProducer")
 
 
-@pytest.mark.kafka
 def test_maven_that_fails_says_so_and_leaves_nothing_half_done(
     temporary: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

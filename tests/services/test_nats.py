@@ -9,10 +9,11 @@ import pytest
 
 from tests.services import nats
 
+pytestmark = pytest.mark.nats
+
 ORDERS = {"name": "orders", "subjects": ["orders"]}
 
 
-@pytest.mark.nats
 def test_a_server_keeps_its_port_and_streams_over_a_kill_and_answers_nothing_while_frozen(own_nats: nats.Nats) -> None:
     url = own_nats.url
     own_nats.api("STREAM.CREATE.orders", ORDERS)
@@ -33,7 +34,6 @@ def test_a_server_ends_with_its_block(services_directory: Path) -> None:
     assert not server.home.exists()
 
 
-@pytest.mark.nats
 def test_a_cluster_listens_on_loopback_and_survives_its_leader(own_nats_cluster: nats.Cluster) -> None:
     for node in own_nats_cluster.nodes:
         assert {link.laddr.ip for link in psutil.Process(node.process.pid).net_connections()} == {"127.0.0.1"}

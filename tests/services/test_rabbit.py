@@ -24,7 +24,7 @@ from tests.services._homes import free_port, is_free
 from tests.services._rabbit_root import programs
 from tests.services.rabbit import OwnRabbit, Rabbit, RabbitServerError, Vhosts
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.rabbit, pytest.mark.slow]
 
 # The other tests use these servers all the time.
 
@@ -98,14 +98,12 @@ async def take(rabbit: Rabbit, queue: str) -> bytes:
 # ---------------------------------------------------------------------- the shared one
 
 
-@pytest.mark.rabbit
 def test_passwords_are_not_shown(rabbit: Rabbit, rabbit_server: Rabbit) -> None:
     for each in (rabbit, rabbit_server):
         assert each.password
         assert each.password not in repr(each)
 
 
-@pytest.mark.rabbit
 async def test_the_server_closes_the_connections_of_one_vhost(rabbit: Rabbit, vhosts: Vhosts) -> None:
     other = vhosts.create()
     async with connected(rabbit.url) as ours, connected(rabbit.url) as second, connected(other.url) as theirs:
@@ -117,7 +115,6 @@ async def test_the_server_closes_the_connections_of_one_vhost(rabbit: Rabbit, vh
     vhosts.drop(other)
 
 
-@pytest.mark.rabbit
 async def test_rights_can_be_taken_and_given(rabbit: Rabbit) -> None:
     async with connected(rabbit.url) as connection:
         rabbit.permit(configure="allowed.*")
@@ -128,7 +125,6 @@ async def test_rights_can_be_taken_and_given(rabbit: Rabbit) -> None:
         assert await declare(connection, "other")
 
 
-@pytest.mark.rabbit
 def test_it_listens_on_loopback_only(rabbit: Rabbit) -> None:
     mine = [each for each in psutil.process_iter() if in_home(each, rabbit.home)]
     found = [address for each in mine for address in each.net_connections() if address.status == psutil.CONN_LISTEN]
@@ -148,7 +144,6 @@ def in_home(process: psutil.Process, home: Path | None) -> bool:
 # ---------------------------------------------------------------------- a node of one's own
 
 
-@pytest.mark.rabbit
 @alone
 async def test_who_publishes_is_blocked_by_an_alarm_until_it_ends(node: OwnRabbit) -> None:
     async with connected(node.facts.url) as connection:
@@ -163,7 +158,6 @@ async def test_who_publishes_is_blocked_by_an_alarm_until_it_ends(node: OwnRabbi
         assert node.facts.evaluate("rabbit_alarm:get_alarms()") == "[]"
 
 
-@pytest.mark.rabbit
 @alone
 async def test_a_frozen_node_answers_nothing_until_it_is_thawed(node: OwnRabbit) -> None:
     async with connected(node.facts.url) as connection:
@@ -177,7 +171,6 @@ async def test_a_frozen_node_answers_nothing_until_it_is_thawed(node: OwnRabbit)
         assert await answer
 
 
-@pytest.mark.rabbit
 @alone
 async def test_the_server_closes_all_connections(node: OwnRabbit) -> None:
     made = Vhosts(node.facts, "closing").create()
@@ -187,7 +180,6 @@ async def test_the_server_closes_all_connections(node: OwnRabbit) -> None:
         await closed(second)
 
 
-@pytest.mark.rabbit
 def test_a_node_that_does_not_come_up_says_why(services_directory: Path) -> None:
     with (
         pytest.raises(pytest.fail.Exception, match=r"(?s)RabbitMQ ended while it started:.*no\.such\.setting"),
@@ -199,7 +191,6 @@ def test_a_node_that_does_not_come_up_says_why(services_directory: Path) -> None
 # ---------------------------------------------------------------------- a server that the environment names
 
 
-@pytest.mark.rabbit
 @alone
 async def test_a_server_elsewhere_has_vhosts_by_its_management(
     node: OwnRabbit, management: int, monkeypatch: pytest.MonkeyPatch, temporary: Path
@@ -244,7 +235,6 @@ def test_a_server_elsewhere_is_named_by_a_url(monkeypatch: pytest.MonkeyPatch, t
 # ---------------------------------------------------------------------- their lives
 
 
-@pytest.mark.rabbit
 @alone
 async def test_a_node_keeps_address_and_data_over_everything(node: OwnRabbit) -> None:
     async with connected(node.facts.url) as connection:
@@ -263,7 +253,6 @@ async def test_a_node_keeps_address_and_data_over_everything(node: OwnRabbit) ->
         assert node.pids() != before
 
 
-@pytest.mark.rabbit
 @alone
 async def test_a_node_that_cannot_be_asked_is_stopped_by_its_pid(node: OwnRabbit) -> None:
     assert node.facts.home is not None
@@ -289,7 +278,6 @@ def processes_in(directory: Path) -> list[str]:
     return [each.name() for each in psutil.process_iter() if in_home(each, directory)]
 
 
-@pytest.mark.rabbit
 async def test_one_node_for_all_users_of_a_run_and_what_a_killed_run_left_is_removed_by_the_next(
     temporary: Path,
 ) -> None:
@@ -317,7 +305,6 @@ async def test_one_node_for_all_users_of_a_run_and_what_a_killed_run_left_is_rem
         await closed(connection)
 
 
-@pytest.mark.rabbit
 @pytest.mark.parametrize(("lacking", "package"), [("rabbitmqctl", "rabbitmq-server"), ("erl", "erlang")])
 def test_programs_that_are_missing_are_named(
     temporary: Path, monkeypatch: pytest.MonkeyPatch, lacking: str, package: str

@@ -115,10 +115,10 @@ def test_a_target_installs_only_what_it_needs(words, installed):
 @pytest.mark.parametrize(
     ("arguments", "cases", "left_out"),
     [
-        ("--command test -n 1", "plain embedded repeated[1]", "2 make test-all BROKER=kafka"),
-        ("--command test-rest --broker core", "slow only_repeated[1]", "3 make matrix"),
-        ("--command matrix", "long repeated[2] only_repeated[2]", "3 make test\n"),
-        ("--broker kafka", "named[kafka] named[kafka-postgres]", "1 make test-all BROKER=mixed"),
+        ("--command=test -n 1", "plain embedded repeated[1]", "2 make test-all BROKER=kafka"),
+        ("--command=test-rest --broker=core", "slow only_repeated[1]", "3 make matrix"),
+        ("--command=matrix", "long repeated[2] only_repeated[2]", "3 make test\n"),
+        ("--broker=kafka", "named[kafka] named[kafka-postgres]", "1 make test-all BROKER=mixed"),
     ],
 )
 def test_markers_choose_the_command(tmp_path, arguments, cases, left_out):

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from benchmarks.harness import render
 from benchmarks.harness.document import PUBLISHED, load
 
-pytestmark = pytest.mark.slow  # the scenarios import packages that `make newest` lacks
+pytestmark = pytest.mark.slow
 
 
 def page_of(**commits):
