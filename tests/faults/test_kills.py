@@ -13,7 +13,7 @@ pytestmark = pytest.mark.xdist_group("more-faults")
 
 
 @pytest.mark.postgres
-@pytest.mark.cases("repetition", form=["rowlock", "journal"])  # another form of the same
+@pytest.mark.cases("repetition", form="journal")  # another form of the same
 @pytest.mark.parametrize("form", ["lease", "rowlock", "journal"])
 async def test_five_killed_workers_lose_nothing(database: Postgres, tmp_path: Path, form: str) -> None:
     run = await kill_run(database.dsn, tmp_path, seed=1, messages=2_000, kills=5, form=form)
