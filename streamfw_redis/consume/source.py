@@ -175,6 +175,7 @@ class StreamSource(TableSource[Entry]):
         if rest is None or self._claimer.cautious or (claimed.some and not claimed.deliveries):
             self._look = True
             return
+        self._caught_up = True  # the script has left nothing behind, so no empty claim follows
         due, last_ids = rest
         if due >= 0:
             self.wake(due / 1000)

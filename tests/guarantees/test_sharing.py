@@ -12,11 +12,15 @@ UNORDERED = [name for name in CELLS if name.endswith("-none")]
 CLAIMING = [name for name in UNORDERED if not re.search("memory|kafka|rabbit|wal", name)]
 
 
-@cells("postgres_lease-none", among=CLAIMING)
+@cells("postgres_lease-none redis-none", among=CLAIMING)
 async def test_a_process_whose_rate_is_used_up_leaves_new_messages_to_others(cell):
     options = {"workers": 8, "limit": Limit(5, per=3600, each_process=True)}
+    await cell.register(**options)
+    first, *others = cell.items(5)
+    await cell.publish(first)  # so the first claim is not empty
     await cell.start(**options)
-    for item in cell.items(5):
+    await cell.until_handled([first])
+    for item in others:
         await cell.until_handled(await cell.publish(item))
     later = await cell.publish(*cell.items(3, "later{}"))
     await cell.until_state("limited")
