@@ -134,6 +134,8 @@ def log_backlog(log: LogStatus) -> str:
 def _of_log(queue: QueueStatus, log: LogStatus) -> Diagnosis:
     if log.fault or log.gap:
         return Diagnosis("blocked", "; ".join(filter(None, (log.fault, log.gap))), False)
+    if queue.paused:
+        return Diagnosis("paused", "the group is paused, and its slot keeps the server's log until it is resumed")
     if not queue.consumers:
         return Diagnosis("stopped", "no process reads it", not log.behind)
     if log.behind:

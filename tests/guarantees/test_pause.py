@@ -34,7 +34,7 @@ def command(cell, monkeypatch):
 
 
 @pytest.mark.slow
-@cells("sqlite_own-key postgres_lease-key mysql_lease-none stored_redis-none", among=_KEPT)
+@cells("sqlite_own-key postgres_lease-key postgres_wal-none mysql_lease-none stored_redis-none", among=_KEPT)
 async def test_a_pause_holds_in_all_processes_until_it_is_resumed(cell, command):
     has_groups = "own" not in cell.form
     groups = (MAIN, "other") if has_groups else (MAIN,)
