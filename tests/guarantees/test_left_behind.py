@@ -23,6 +23,7 @@ from tests.unit.kept_broker import runner
 
 from .cell import cells
 from .forms import FORMS
+from .test_true_states import kafka  # noqa: F401, a server of its own
 
 _FORMS = [
     "memory",

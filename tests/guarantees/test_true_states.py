@@ -72,6 +72,12 @@ class Shop:
 
 
 @pytest.fixture
+def kafka(own_kafka):
+    """The dashboard also shows the unread topics of other tests."""
+    return own_kafka.facts
+
+
+@pytest.fixture
 def shop(cell_name, site, monkeypatch):
     monkeypatch.setattr(watching, "REST", 0)
     monkeypatch.setattr("streamfw.observe.left_behind.TAKEN_WITHIN", 0)
