@@ -321,6 +321,16 @@ class QueueSource(FailoverSource[PostgresDelivery]):
 
     # ------------------------------------------------------------------ end
 
+    async def close(self) -> None:
+        """See `Source.close`."""
+        if self._closed:
+            return
+        try:
+            await super().close()
+        finally:
+            if self._shards is not None:
+                self._shards.leave_later()
+
     async def _stop_tasks(self) -> None:
         self._connection.poller.discard(self)
         await super()._stop_tasks()

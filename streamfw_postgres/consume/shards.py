@@ -86,6 +86,7 @@ class Shards:
         self._address = address
         self._asked = self._new_token()  # the token of our row until an answer says that it exists
         self._given_up = 0  # the token of a former row, which a renewal without an answer may have kept alive
+        self._has_left = False
         self.claiming = asyncio.Lock()
         """Held by a claim, from reading `claimable` until the pump gets its rows, and while rows are given back."""
         self.trouble = Trouble(log, "renewing this process's share of a subscription")
@@ -158,6 +159,25 @@ class Shards:
         token, self.token = self.token or self._asked, 0
         tokens = [token, self._given_up] if self._given_up else [token]
         await asyncio.gather(*(self._upkeep.leave(self.consumer, one, timeout) for one in tokens))
+        self._has_left = True
+
+    def leave_later(self) -> None:
+        """Keep trying to `leave`, unless that has succeeded. Others would have to wait until our row expires."""
+        if not self._has_left:
+            self._upkeep.start(self._leave_before_expiry())
+
+    async def _leave_before_expiry(self) -> None:
+        expiry = time.monotonic() + self._lease
+        while time.monotonic() < expiry:
+            try:
+                await self.leave(self._lease / 4)
+            except BrokerClosed:
+                return
+            except BrokerError:
+                await asyncio.sleep(retry_pause(self._lease))
+            else:
+                self._tell()
+                return
 
     # -- renewing
 

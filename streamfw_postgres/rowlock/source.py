@@ -523,9 +523,8 @@ class RowLockSource(QueueSource):
         if some:
             self._connection.available(self.subscription.name)
 
-    async def close(self) -> None:
-        """See `Source.close`."""
-        await super().close()
+    async def _disconnect(self) -> None:
+        await super()._disconnect()
         for claim in list(self._held):  # a handler that did not finish, or a server that does not answer
             self._lost_claim(claim)
             await claim.holder.drop()

@@ -16,6 +16,7 @@ from typing import Generic, Protocol, cast
 from streamfw.broker import Delivery, Health, PumpControl, Settlement, Source, Subscription, Waiting
 from streamfw.errors import BrokerClosed, BrokerError, SettleError
 from streamfw.outcome import RELEASE
+from streamfw.util.cancellation import to_its_end
 
 from .attempts import Attempts
 from .claims import Claimed, Claims
@@ -460,19 +461,22 @@ class TableSource(Source, Generic[Row]):
         self._end()
         self._home.forget(self)
         deadline = asyncio.get_running_loop().time() + CLOSING  # before the pump's own, so that it still disconnects
-        await self._stop_tasks()
-        self.isolation.close()
         try:
+            try:
+                await to_its_end(self._stop_tasks())  # a task that survived would renew for ever
+            finally:
+                self.isolation.close()
             async with asyncio.timeout_at(deadline):
+                await self._attempts_of_retried.close()
                 await self._give_back()
         except (BrokerError, TimeoutError) as error:
             text = "%r: what is out could not be given back, its leases end by themselves: %s"
             self._table.log.warning(text, self, str(error) or f"no answer within {CLOSING:g} s")
-        await self._disconnect()
+        finally:  # after a stall, the pump's deadline has passed too
+            await self._disconnect()
 
     async def _stop_tasks(self) -> None:
         await self._renewer.close()
-        await self._attempts_of_retried.close()
         await self._claimer.unanswered.close()
 
     async def _give_back(self) -> None:

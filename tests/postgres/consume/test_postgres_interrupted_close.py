@@ -1,0 +1,63 @@
+"""A source that cannot close in time leaves nothing behind for its successor to wait for, as after a pause."""
+
+import asyncio
+
+import pytest
+
+from streamfw import Limit
+from streamfw.errors import BrokerUnavailable
+from streamfw.features.limits.limiter import Limiter
+from streamfw_postgres import Queue
+from tests.helpers import eventually
+from tests.postgres.postgres_kit import bodies, fetch, kit
+
+
+@pytest.fixture
+async def on(database, migrated):
+    async with kit(database, poll=0.1, lease=600) as made:
+        yield made
+
+
+async def _limited(on, form="lease"):
+    return await on.open("q", permits=Limiter([Limit(1)]), source=Queue("q", form=form))
+
+
+@pytest.mark.parametrize(
+    ("form", "step"),
+    [("lease", "_stop_tasks"), ("lease", "_give_back"), ("rowlock", "_give_back"), ("advisory", "_give_back")],
+)
+async def test_a_cancelled_close_frees_permits_and_locks(on, form, step, monkeypatch):
+    first = await _limited(on, form)
+    await on.publish("q", b"1")
+    assert bodies(await fetch(first)) == [b"1"]
+    original = getattr(first, step)
+
+    async def interrupted():
+        closing.cancel()
+        await asyncio.sleep(0)
+        await original()
+
+    monkeypatch.setattr(first, step, interrupted)
+    closing = asyncio.create_task(first.close())
+    with pytest.raises(asyncio.CancelledError):
+        await closing
+
+    second = await _limited(on, form)
+    await eventually(lambda: second.health().state != "standby", deadline=20)
+    if form != "lease":
+        assert bodies(await fetch(second)) == [b"1"]
+
+
+async def test_a_member_that_closed_during_an_outage_leaves_after_it(on, monkeypatch):
+    first = await _limited(on)
+    await eventually(lambda: first.health().state != "standby")
+
+    async def away(*_):
+        raise BrokerUnavailable("away")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(on.connection.upkeep, "leave", away)
+        await first.close()
+        second = await _limited(on)
+        await eventually(lambda: second._shards.token)
+    await eventually(lambda: second.health().state != "standby", deadline=20)
