@@ -143,7 +143,7 @@ class MySqlDatabase(Database):
             text = "%s; without XA, a handler that commits by itself writes again at each retry"
             self.log.warning(text, self._untold)
             self._untold = None
-        return HandlerTransaction(self.handlers, terms.lender)
+        return HandlerTransaction(self.handlers, terms.lender, terms.internal)
 
     def failure(self, error: BrokerError) -> Failure | None:
         """See `Database.failure`."""

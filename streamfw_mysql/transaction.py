@@ -136,9 +136,10 @@ class HandlerTransaction(LongTransaction):
     connection: object = None
     loan: Loan | None = None
 
-    def __init__(self, handlers: HandlerSessions, lender: Lender | None) -> None:
+    def __init__(self, handlers: HandlerSessions, lender: Lender | None, internal: bool = False) -> None:
         super().__init__(handlers.pool, (handlers.setup,))
         self._handlers, self._lender, self.watch = handlers, lender, StatementWatch()
+        self._internal = internal
         self._session: Sequence[Any] = ()
         self._began = time.monotonic()
         if handlers.has_xa:
@@ -212,11 +213,12 @@ class HandlerTransaction(LongTransaction):
     async def _kill(self) -> None:
         await self._handlers.rows(f"kill connection {self._session[0]:d}")
 
-    def _limit_reached(self) -> BrokerRefused | None:
+    def _limit_reached(self) -> BrokerError | None:
         """Explain a lost connection. MySQL has only the first of the limits."""
         if self._link is None or not self._link.broken:
             return None
-        return limit_reached("MySQL", dict(zip(_LIMITS, self._session[2:], strict=False)), self._began)
+        limits = dict(zip(_LIMITS, self._session[2:], strict=False))
+        return limit_reached("MySQL", limits, self._began, self._internal)
 
     def explained(self, error: Exception) -> BrokerError | None:
         """See `OpenTransaction.explained`."""

@@ -21,7 +21,7 @@ from asyncpg.transaction import Transaction
 
 from streamfw.brokerkit.leases.rows import Claim, Version, new_token
 from streamfw.brokerkit.store.time_limits import limit_reached
-from streamfw.errors import BrokerError, BrokerRefused
+from streamfw.errors import BrokerError
 from streamfw_postgres.errors import DRIVER_ERRORS, translated
 from streamfw_postgres.sessions.dedicated import Cut
 from streamfw_postgres.sessions.pool import HandlerPool, end, is_ended
@@ -268,7 +268,7 @@ class HandlerClaimConnection(ClaimConnection):
         self.entered = False  # whether a handler runs in it
         self._began = 0.0
 
-    def limit(self) -> BrokerRefused | None:
+    def limit(self) -> BrokerError | None:
         """Return the error if the connection has ended because of a time limit of the database user."""
         return limit_reached("Postgres", self.limits, self._began) if is_ended(self.connection) else None
 

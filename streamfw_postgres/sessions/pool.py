@@ -63,7 +63,7 @@ class HandlerPool:
         self.direct: set[object] = set()  # those whose connections know their process id; None stands for our own
         self.guards = True  # whether transactions for other brokers have `GUARD`
         self.silence = SilenceCheck(timeout)
-        self._timeout = timeout
+        self.timeout = timeout
         self._pool: _CountingPool | None = None
         self._making = asyncio.Lock()
         self._closed = self._ticking = self._cooling = False
@@ -84,10 +84,10 @@ class HandlerPool:
             pool = self._pool or await self.made()
             # A timeout costs a task, and connecting has its own.
             waits = pool.get_size() - pool.get_idle_size() + pool.wanting >= self.size
-            return cast(Pooled, await pool.acquire(timeout=self._timeout if waits else None))
+            return cast(Pooled, await pool.acquire(timeout=self.timeout if waits else None))
         except TimeoutError as error:
             raise BrokerUnavailable(
-                f"Postgres: no free connection for a transactional handler within {self._timeout:g} s: "
+                f"Postgres: no free connection for a transactional handler within {self.timeout:g} s: "
                 f"pool_size={self.size}; it should be the sum of the workers of all transactional subscribers"
             ) from error
         except DRIVER_ERRORS as error:
@@ -101,7 +101,7 @@ class HandlerPool:
         from .blocking import blocking_twin
 
         try:
-            return await blocking_twin(session, self._url, self._timeout)
+            return await blocking_twin(session, self._url, self.timeout)
         finally:
             session.terminate()
 
@@ -113,8 +113,8 @@ class HandlerPool:
                 async def connect(*_: object, **__: object) -> asyncpg.Connection:
                     connection = await self._connect("handler", {})
                     try:
-                        await asyncio.wait_for(connection.learn_role(), self._timeout)
-                        if not connection.pooled and await asyncio.wait_for(has_real_pid(connection), self._timeout):
+                        await asyncio.wait_for(connection.learn_role(), self.timeout)
+                        if not connection.pooled and await asyncio.wait_for(has_real_pid(connection), self.timeout):
                             self.direct.add(None)
                         connection.prepared = None if connection.pooled else set()
                     except BaseException:
@@ -150,7 +150,7 @@ class HandlerPool:
             end(link)
 
     async def _silent(self, pid: int, still_waits: Callable[[], bool]) -> bool:
-        return await end_if_silent(self._connect, self._timeout, pid, still_waits)
+        return await end_if_silent(self._connect, self.timeout, pid, still_waits)
 
     def is_wanted(self) -> bool:
         """Return whether a task may be waiting for a connection."""
@@ -168,7 +168,7 @@ class HandlerPool:
                 end(deadline.connection)
         self._ticking = bool(self._deadlines)
         if self._ticking:
-            asyncio.get_running_loop().call_later(self._timeout / _TICKS, self._tick)
+            asyncio.get_running_loop().call_later(self.timeout / _TICKS, self._tick)
 
     async def release(self, connection: Pooled) -> None:
         """Return a connection to the pool. It is closed if a transaction is still open."""
@@ -180,7 +180,7 @@ class HandlerPool:
             end(connection)
         elif session._protocol._is_cancelling() or session._listeners or self.is_wanted():
             try:
-                await self._pool.release(proxy, timeout=self._timeout)
+                await self._pool.release(proxy, timeout=self.timeout)
             except DRIVER_ERRORS:
                 end(connection)
         else:

@@ -52,6 +52,8 @@ UNGUARD: Final = "close streamfw_guard"
 OWN_ROLE: Final = "set local role to default"
 _NOTE_ROLE: Final = "select pg_catalog.set_config('streamfw.role', pg_catalog.current_setting('role'), true)"
 _NOTED_ROLE: Final = "select pg_catalog.set_config('role', pg_catalog.current_setting('streamfw.role'), true)"
+_IDLE_LIMIT: Final = "idle_in_transaction_session_timeout"
+_LONGEST_LIMIT: Final = 2_147_483.0  # seconds; the server takes milliseconds as an int4
 _SHUT_DOWN: Final = ("57P01", "57P02")  # by an administrator or a crash, so by no time limit
 _SHUT_DOWN_TEXT: Final = "terminating connection due to administrator command"  # early psycopg 3.2 has no code for it
 _SETS_ISOLATION: Final = (
@@ -197,6 +199,8 @@ class PooledTransaction(PostgresUnit):
             if not self.link.is_in_transaction():  # a listener of an engine may have begun
                 script.append(f"begin isolation level {isolation.replace('_', ' ')}")
                 self._note_begun(isolation)
+            if self.terms.internal:
+                script += self._extend_idle_limit()
             if self.terms.shared:
                 script.append(f"set local lock_timeout = {LOCK_WAIT * 1000:.0f}")
             if self.loan is not None and (self.terms.shared or self._ends_last):
@@ -217,6 +221,15 @@ class PooledTransaction(PostgresUnit):
         finally:
             deadline.cancel()
         return self
+
+    def _extend_idle_limit(self) -> list[Statement]:
+        """Return the SQL that lets this transaction outlast a stall of up to ``command_timeout``. A limit remains, so
+        that a suspended process does not keep its locks."""
+        seconds = min(self._pool.timeout, _LONGEST_LIMIT)
+        if not 0 < self._limits.get(_IDLE_LIMIT, 0) < seconds:
+            return []
+        self._limits = {**self._limits, _IDLE_LIMIT: seconds}
+        return [f"set local {_IDLE_LIMIT} = {seconds * 1000:.0f}"]
 
     def _take(self, connection: Pooled) -> None:
         self.connection = connection
@@ -275,14 +288,14 @@ class PooledTransaction(PostgresUnit):
             deadline.cancel()
             await self._leave()
 
-    def _limit_reached(self, error: BaseException | None) -> BrokerRefused | None:
+    def _limit_reached(self, error: BaseException | None) -> BrokerError | None:
         """Explain a lost connection. The ORM's next one is asked for its limits, which may have changed."""
         self._pool.limits.pop(self.terms.lender, None)
         while error is not None:
             if getattr(error, "sqlstate", None) in _SHUT_DOWN or _SHUT_DOWN_TEXT in str(error):
                 return None
             error = error.__cause__
-        return limit_reached("Postgres", self._limits, self._began)
+        return limit_reached("Postgres", self._limits, self._began, self.terms.internal)
 
     def _after_commit(self) -> None:
         self._publisher.committed()

@@ -7,6 +7,8 @@ import asyncpg
 import pytest
 
 from streamfw import App
+from streamfw.errors import OutcomeUnknown
+from streamfw.jobs import Jobs
 from streamfw.message import ERROR
 from tests.helpers import eventually
 from tests.services import mysql as mysql_services
@@ -140,3 +142,44 @@ async def test_a_limit_of_a_mysql_server(impatient, kind, in_store):
             assert site.sales() == [1]
             return
         await assert_fails_twice(site, kind, in_store, f"{limit}=2 s", 2.5, engine_options={"pool_pre_ping": True})
+
+
+async def publish_with_a_stall(broker, seconds):
+    """Publish a job and its record in a transaction of streamfw itself, which stays idle for `seconds`."""
+
+    async def stall(message, call_next):
+        answer = await call_next(message)
+        await asyncio.sleep(seconds)
+        return answer
+
+    app = App(broker=broker, components=[Jobs("orders")], publish_middleware=[stall])
+    async with app.running():
+        return await app.publish_unique("orders", 1, "key", if_waiting="replace")
+
+
+@pytest.mark.parametrize("site", ["postgres"], indirect=True)
+async def test_a_publish_outlasts_a_short_idle_limit(site):
+    site.sql(f"alter database \"{site.server.database}\" set idle_in_transaction_session_timeout = '300ms'")
+    placed = await publish_with_a_stall(site.with_options(), 0.6)
+    assert placed.how == "new"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("site", ["postgres"], indirect=True)
+async def test_a_publish_that_postgres_ends_is_not_rejected(site):
+    site.sql(f"alter database \"{site.server.database}\" set transaction_timeout = '1s'")
+    with pytest.raises(OutcomeUnknown, match="transaction_timeout=1 s"):
+        await publish_with_a_stall(site.with_options(), 1.3)
+
+
+@pytest.mark.mysql
+@pytest.mark.slow
+async def test_a_publish_that_mariadb_ends_is_not_rejected(impatient):
+    server, limit = impatient
+    with server.temporary() as database:
+        publishing = publish_with_a_stall(Site("mysql", database).with_options(), 2.5)
+        if limit == "wait_timeout":  # our own connections replace it
+            await publishing
+            return
+        with pytest.raises(OutcomeUnknown, match=f"{limit}=2 s"):
+            await publishing

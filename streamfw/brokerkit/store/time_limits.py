@@ -9,22 +9,27 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 
-from streamfw.errors import BrokerRefused
+from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 
 __all__ = ["limit_reached"]
 
 
-def limit_reached(server: str, limits: Mapping[str, float], began: float) -> BrokerRefused | None:
+def limit_reached(server: str, limits: Mapping[str, float], began: float, internal: bool = False) -> BrokerError | None:
     """Return an error if a transaction has lost its connection after one of its session's `limits`, in seconds by name.
 
     `began` is monotonic time. The server's own message arrives while nobody listens, if it sends one. So the elapsed
-    time decides.
+    time decides. An `internal` transaction has no handler to blame, so its error is transient.
     """
     seconds = time.monotonic() - began
     passed = sorted((limit, name) for name, limit in limits.items() if 0 < limit <= seconds)
     if not passed:
         return None
     settings = " and ".join(f"{name}={limit:g} s" for limit, name in passed)
+    if internal:
+        return BrokerUnavailable(
+            f"{server}: a transaction lost its connection after {seconds:.1f} s, probably because its session has "
+            f"{settings}. If that happens again, the setting has to be longer"
+        )
     return BrokerRefused(
         f"{server}: a handler's transaction lost its connection after {seconds:.1f} s, probably because its session "
         f"has {settings}. If so, the handler has to be faster, or the setting longer"

@@ -9,7 +9,7 @@ from typing import Literal
 
 from streamfw.contracts.optional import Contract
 
-from .transactions import Transactions, UnitOfWork
+from .transactions import Terms, Transactions, UnitOfWork
 
 __all__ = ["FewConnections", "Purpose", "own_transaction"]
 
@@ -32,5 +32,9 @@ class FewConnections(Contract):
 async def own_transaction(store: object) -> AsyncIterator[UnitOfWork]:
     """Begin a short transaction of streamfw itself on the connection `store`, outside of any handler's."""
     turn = store.transaction_turn if isinstance(store, FewConnections) else nullcontext()
-    async with turn, Transactions.of(store).transaction() as unit:
-        yield unit
+    async with turn:
+        transaction = Transactions.of(store).transaction()
+        if isinstance(transaction, UnitOfWork):
+            transaction.terms = Terms(internal=True)
+        async with transaction as unit:
+            yield unit

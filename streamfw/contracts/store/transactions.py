@@ -26,11 +26,13 @@ class Terms(msgspec.Struct, frozen=True):
     - `marks`: from `Marks.early`, to be written at once.
     - `lender`: the ORM on whose connection it runs.
     - `shared`: several handlers run in it. The runtime may shorten the list of its deliveries until `finish`.
+    - `internal`: it is a short transaction of streamfw itself, without a handler.
     """
 
     marks: object = None
     lender: Lender | None = None
     shared: bool = False
+    internal: bool = False
 
 
 class UnitOfWork(ABC):
