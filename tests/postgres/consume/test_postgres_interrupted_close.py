@@ -43,7 +43,7 @@ async def test_a_cancelled_close_frees_permits_and_locks(on, form, step, monkeyp
         await closing
 
     second = await _limited(on, form)
-    await eventually(lambda: second.health().state != "standby", deadline=20)
+    await eventually(lambda: second.health().state != "standby")
     if form != "lease":
         assert bodies(await fetch(second)) == [b"1"]
 
@@ -60,4 +60,4 @@ async def test_a_member_that_closed_during_an_outage_leaves_after_it(on, monkeyp
         await first.close()
         second = await _limited(on)
         await eventually(lambda: second._shards.token)
-    await eventually(lambda: second.health().state != "standby", deadline=20)
+    await eventually(lambda: second.health().state != "standby")
