@@ -7,7 +7,7 @@ REFUSED = {
     "delay": r"kafka_.*|nats.*|shared_topic.*|rabbit_classic.*|.*_no_due.*",
     "change": r"(kafka|rabbit|redis|nats|shared_topic|\w+_own).*",
     "pause": r"(?!postgres_(lease|rowlock|advisory|fair)|shared_log).*",
-    "priority": r"(stored_)?(kafka|rabbit|redis|nats).*|shared.*|\w+_own.*",
+    "priority": r"(stored_)?(kafka|rabbit|redis|nats).*|shared_topic.*|\w+_own.*",
     "requeue": r"rabbit_stream.*",
     "removal": r"rabbit_stream.*",
     "removal while a worker runs": r"(stored_)?(kafka.*|rabbit.*-key)",
