@@ -17,8 +17,9 @@ Where the age is inexact
     - by a drain, in memory and with row locks, but only while the message waits in a process;
     - by a crash, on SQLite and MySQL, but only while the message waits in a process.
 
-    On Redis, a delayed message or a retry begins to age only when a process moves it into the stream. Retries and rows
-    of own tables carry no due time into a process, so there they age from the first reading that finds them waiting.
+    On Redis, a delayed message or a retry begins to age only when a process moves it into the stream. Retries carry no
+    due time into a process, so there they age from the first reading that finds them waiting. So does a row of an own
+    table that has no time, or whose lease has expired.
     Without ``--process``, the standard tables and Redis still show the age of fetched messages that wait behind their
     key, unless the subscriber has batches.
 """

@@ -56,7 +56,7 @@ class Delivery(Message, gc=False, kw_only=True):
 
     def due_again(self) -> float:
         """Return when an earlier run of this message was interrupted, in seconds since 1970. 0 if there was none, or it
-        is unknown."""
+        is unknown. A row of an own table returns the time at which it became due, also before its first run."""
         return 0.0
 
     def id_is_position(self) -> bool:

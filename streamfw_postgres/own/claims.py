@@ -93,7 +93,7 @@ class ClaimSql:
 
     def read(self, inline: str, lock: str = "null", attempt: str = "+ 1", expired: str = "false") -> str:
         """Return the columns of a claimed row: id, attempt, key, headers, body, message id, timestamp, rows of the
-        query, end of the lease, whether the last lease has expired, and the advisory lock."""
+        query, end of the lease, whether the last lease has expired, the advisory lock, and the due time."""
         sql, roles = self._sql, self._sql.table.roles
 
         def column(role: str, form: str) -> str:
@@ -113,6 +113,7 @@ class ClaimSql:
                 "null" if attempt else sql.fence,
                 expired,
                 lock,
+                sql.seconds("due") if "due" in roles else "null",
             ]
         )
 

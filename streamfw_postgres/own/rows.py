@@ -25,6 +25,7 @@ from streamfw.brokerkit.own_tables.rows import (
     StillPending,
     TableRow,
     attempts_after,
+    became_due,
     recoveries,
 )
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
@@ -51,13 +52,19 @@ Take = Callable[[bool | None, tuple[object, ...]], Awaitable[list[asyncpg.Record
 
 class OwnRow(TableRow, gc=False, kw_only=True):
     """A claimed row. `lock`: its advisory lock, in that form. `written`: its outcome is stored.
-    `moves`: see `Moves`."""
+    `moves`: see `Moves`. `due`: the time in its column for ``due=``. `expired`: its last lease has expired."""
 
     lock: int | None = None
     written: bool = False
     moves: int = 0
+    due: float = 0.0
+    expired: bool = False
 
     decode_headers = staticmethod(headers.decode)
+
+    def due_again(self) -> float:
+        """See `Delivery.due_again`."""
+        return became_due(self.timestamp, self.due, self.expired)
 
 
 class OwnRows(FencedRows):
@@ -174,10 +181,10 @@ class OwnRows(FencedRows):
                 id=tuple(i) if type(i) is list else i, lane=key if ordered else None,
                 message_id=identity or f"{table}:{','.join(i) if type(i) is list else i}", local_id=not identity,
                 timestamp=at if at and abs(at) != math.inf else 0.0, may_ask=raw is not None and ASKING in raw,
-                recovered=recoveries(attempt, attempts) if expired else 0, moves=moves,
+                recovered=recoveries(attempt, attempts) if expired else 0, moves=moves, due=due or 0.0, expired=expired,
                 fault=None if rows == 1 else f"query= returns {'several rows' if rows else 'no row'} for it",
             )
-            for i, attempt, key, raw, body, identity, at, rows, _, expired, lock in records
+            for i, attempt, key, raw, body, identity, at, rows, _, expired, lock, due in records
         ]  # fmt: skip
 
     async def next_due(self, since: float) -> float | None:

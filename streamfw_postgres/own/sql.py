@@ -113,6 +113,10 @@ class TableSql:
         """Return the column of a role as a timestamp. One in milliseconds would be out of range."""
         return f"to_timestamp(least({self[role]}, 9e12) + 0 * {self[role]})" if self._in_seconds(role) else self[role]
 
+    def seconds(self, role: str) -> str:
+        """Return the column of a role as seconds since 1970. No value is out of range."""
+        return f"{self[role]}::float8" if self._in_seconds(role) else f"date_part('epoch', {self[role]})"
+
     def is_later(self, role: str) -> str:
         """Return the condition that the time of a role has not come."""
         return f"{self[role]} > {self.stored(role)}"

@@ -33,6 +33,7 @@ __all__ = [
     "StillPending",
     "TableRow",
     "attempts_after",
+    "became_due",
     "recoveries",
 ]
 
@@ -92,6 +93,15 @@ class Rows(Table[TableRow], Protocol):
 def attempts_after(ending: Ending[TableRow]) -> int:
     """Return the value for the column of attempts."""
     return ending.row.attempt - (ending.kind in (BACK, DEFER))
+
+
+def became_due(created: float, due: float, expired: bool) -> float:
+    """Return when a claimed row became due, in seconds since 1970, or 0 if that is unknown.
+
+    The claim has overwritten the end of an `expired` lease. A time up to the first second of 1970 means "at once".
+    """
+    latest = max(created, due)
+    return 0.0 if expired or latest <= 1 else latest
 
 
 def recoveries(attempt: int, attempts: int | None) -> int:

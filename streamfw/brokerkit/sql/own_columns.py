@@ -57,7 +57,7 @@ class OwnColumn(Column, ABC):
     def time(self, value: object) -> int | None:
         """See `Column.time`."""
         if isinstance(value, int | float):
-            return int(value * SECOND) if math.isfinite(value) else None
+            return int(value * SECOND) if math.isfinite(value * SECOND) else None
         time = _utc(value)
         return None if time is None else (time - EPOCH) // TICK
 

@@ -25,6 +25,7 @@ from streamfw.brokerkit.own_tables.rows import (
     StillPending,
     TableRow,
     attempts_after,
+    became_due,
     recoveries,
 )
 from streamfw.brokerkit.own_tables.rules import check_lost_columns
@@ -41,16 +42,23 @@ from .rows import SqlRow, SqlRows, as_bytes
 __all__ = ["OwnRows", "due_rows", "identifying", "messages_of", "row_from_json", "selected"]
 
 T = TypeVar("T")
-_ROLES = ("message_id", "key", "attempts", "created", "headers", "priority")
+_ROLES = ("message_id", "key", "attempts", "created", "headers", "priority", "due")
+_DUE = 2 + _ROLES.index("due")  # its place in a record
 _BEYOND_PLANE = re.compile("[\U00010000-\U0010ffff]")  # which utf8mb3 lacks
 _MANY = 1000  # waiting rows whose keys a claim does not list
 _LOOK_AGAIN = 5.0  # seconds between two looks for rows without an id
 
 
 class _OwnRow(SqlRow, gc=False, kw_only=True):
-    """`moves`: see `Moves`."""
+    """`moves`: see `Moves`. `due`: the time in its column for ``due=``. `expired`: its last lease has expired."""
 
     moves: int = 0
+    due: float = 0.0
+    expired: bool = False
+
+    def due_again(self) -> float:
+        """See `Delivery.due_again`."""
+        return became_due(self.timestamp, self.due, self.expired)
 
 
 class _NotQueried(BrokerRefused):
@@ -269,13 +277,18 @@ class OwnRows(SqlRows):
     async def _rows_of(self, session: Session, records: Sequence[Record], claim: Claim) -> list[TableRow]:
         layout, subscription = self.layout, self._subscription
         rows = messages_of(layout, records, subscription.name, claim)
+        own_rows = cast("Sequence[_OwnRow]", rows)
+        if (due := layout.roles.get("due")) is not None:
+            for own, record in zip(own_rows, records, strict=True):
+                own.due = (due.time(record[_DUE]) or 0) / SECOND
         for place in [place for place, record in enumerate(records) if record[1] is not None]:
-            if (layout.roles["leased_until"].time(records[place][1]) or 0) > SECOND:  # it has expired
+            if (layout.roles["leased_until"].time(records[place][1]) or 0) > SECOND:
+                own_rows[place].expired = True
                 rows[place].recovered = recoveries(rows[place].attempt, subscription.attempts)
         for row in rows if self._ordered else ():
             row.lane = row.key
         if moves := self.moves.count:
-            for own in cast("Sequence[_OwnRow]", rows):
+            for own in own_rows:
                 own.moves = moves
         if layout.table.query is not None:
             for row in rows:

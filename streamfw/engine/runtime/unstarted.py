@@ -22,8 +22,8 @@ __all__ = ["Unstarted"]
 class Unstarted:
     """The messages of one pump that wait for a worker, behind a key, for a limit or for their batch.
 
-    A message does not tell when its retry became due, and a row of an own table tells only when it was created. The age
-    of such a message counts from the first reading that has found it waiting.
+    A message does not tell when its retry became due, and an own table may have no column with a time. The age of such
+    a message counts from the first reading that has found it waiting.
     """
 
     def __init__(self, plan: Plan, flow: Flow) -> None:
@@ -44,7 +44,7 @@ class Unstarted:
                 key = one.message_id, one.attempt
                 first_seen[key] = self._first_seen.get(key, now)
         self._first_seen = first_seen
-        earliest = min([now, earliest_due(dated), *first_seen.values()])
+        earliest = min([now, self._earliest_due(dated), *first_seen.values()])
         return len(messages), now - earliest
 
     def _messages(self) -> list[Delivery]:
@@ -63,7 +63,13 @@ class Unstarted:
             found = [one for one in found if not pool.postponed.pause_left(one)]
         return list({id(one): one for one in found if not one.lost}.values())
 
+    def _earliest_due(self, messages: list[Delivery]) -> float:
+        if self._is_own_table:  # the service may change a row's time, so its headers do not count
+            return min([row.due_again() for row in messages], default=math.inf)
+        return earliest_due(messages)
+
     def _tells_its_due_time(self, message: Delivery) -> bool:
-        if message.timestamp <= 0 or self._is_own_table:
+        time = message.due_again() if self._is_own_table else message.timestamp
+        if time <= 0:
             return False
         return self._is_relay or (message.attempt == 1 and not self._flow.retries.has_retried(message))
