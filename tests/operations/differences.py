@@ -46,6 +46,8 @@ DIFFERENT = {
     "delays of a group": r"rabbit_quorum.*",
     # The broker has no times, or the table has no column for them.
     "ages": r"(stored_)?rabbit.*|sqlite_own.*",
+    # AMQP's timestamp has whole seconds, so an age is up to a second too high.
+    "fractions of a second": r"(stored_)?rabbit.*",
     # The age counts from the claim that has moved the message into the stream.
     "age after a delay": r"redis.*",
     # The age goes on from the publication, because the broker stores no later time.

@@ -3,6 +3,7 @@
 import pytest
 
 from tests.guarantees.cell import refusal
+from tests.helpers import eventually
 
 from .test_operations import QUEUES
 from .world import LONG, SHORT
@@ -59,3 +60,10 @@ def test_an_interrupted_run_is_no_age(history, cell_name, transactional):
         history.publish(arguments={"key": "a", "act": "pass"})
         _pause(history)
     history.start_or_stop(arguments={})
+
+
+@pytest.mark.parametrize("cell_name", ["rabbit_classic-key"])
+def test_a_fetched_message_has_an_age_on_rabbitmq(history):
+    """The metrics have the age only after the process has found its queue empty."""
+    history.begin(limited=False, jobs=False, working=True, first=[("a", "hold"), ("a", "pass")])
+    history.run(eventually(lambda: "source_oldest_seconds" in history.world.metrics()), "waiting for the age")

@@ -119,6 +119,8 @@ class Views:
     def _greatest_age(self):
         """Return the age that no waiting message can exceed."""
         dues = [one.due[0] for one in self._model.queued(*OPEN) if "waiting" in self._columns_of(one)]
+        if lacks(self._cell, "fractions of a second"):
+            dues = [math.floor(due) if math.isfinite(due) else due for due in dues]
         return max(0.0, time.time() - min(dues, default=math.inf)) + _CLOCKS
 
     def _judge_age(self, row, asked):
