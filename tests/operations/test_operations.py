@@ -194,3 +194,15 @@ def test_a_process_learns_of_retries_from_a_broker_that_moves_no_dead_letters(ne
         assert history.world.diagnosis().state == "idle"
     finally:
         history.teardown()
+
+
+@pytest.mark.parametrize("cell_name", ["nats-key"])
+def test_a_new_process_forgets_a_discarded_retry(new_history):
+    history = new_history()
+    try:
+        history.begin(limited=False, jobs=True, working=True, first=[("b", "fail")])
+        history.pause_over_a_deploy(arguments={})
+        history.discard(arguments={"pick": 0, "dead_letter": False})
+        assert history.model.having("removed")
+    finally:
+        history.teardown()

@@ -105,6 +105,7 @@ class Holds:
             gone, behind = self._lanes.cancel(drop)
             self._pool.front(behind)
         gone += self._pool.unhold(drop)
+        self._flow.retries.forget(gone)
         if self._aside or self._paused:
             self._pool.hold()
         self._flow.counters.lost += len(gone)
