@@ -21,7 +21,7 @@ from tests.unit.kept_broker import runner
 
 from .kit import SOON, STORES, Detailed, for_ever, reaches, store_url
 
-pytestmark = pytest.mark.cases("mysql", url="mysql")
+pytestmark = [pytest.mark.cases("postgres", url="postgres"), pytest.mark.cases("mysql", url="mysql")]
 
 LOST = "streamfw.jobs.history.WorkerLost"
 

@@ -16,6 +16,8 @@ from tests.helpers import eventually
 
 from .kit import STORES, Detailed, reaches, store_url
 
+pytestmark = [pytest.mark.cases("postgres", kind="postgres"), pytest.mark.cases("mysql", kind="mysql")]
+
 
 @pytest.mark.cases("repetition", kind=["mysql", "postgres"])
 @pytest.mark.parametrize("kind", STORES)
