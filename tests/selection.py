@@ -86,8 +86,6 @@ def pytest_pycollect_makeitem(collector: pytest.Module | pytest.Class, obj: obje
     cases = yield
     if isinstance(obj, type) or not isinstance(cases, list) or not cases:
         return cases
-    if _repeats_a_promise(collector, obj):
-        return []
     for case in cases:
         _add_implied_markers(case)
     is_inherited = obj.__module__ != collector.module.__name__
@@ -96,9 +94,13 @@ def pytest_pycollect_makeitem(collector: pytest.Module | pytest.Class, obj: obje
     return cases
 
 
-def _repeats_a_promise(collector: pytest.Module | pytest.Class, function: object) -> bool:
+@pytest.hookimpl(specname="pytest_pycollect_makeitem", tryfirst=True)
+def pytest_leave_out_promises(collector: pytest.Module | pytest.Class, name: str, obj: object) -> list | None:
     """tests/guarantees runs the kit's promises on every broker. Other suites have them only with `runs_promises`."""
-    return hasattr(function, "check") and not getattr(collector.cls, "runs_promises", False)
+    is_promise = name.startswith("test_") and hasattr(obj, "check")
+    if is_promise and not getattr(collector.cls, "runs_promises", False):
+        return []
+    return None
 
 
 def _add_implied_markers(case: pytest.Function) -> None:

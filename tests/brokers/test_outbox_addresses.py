@@ -18,6 +18,8 @@ from .test_outbox_refusals import (
     sqlite_site,  # noqa: F401
 )
 
+pytestmark = pytest.mark.slow
+
 HOUR = 3600
 
 

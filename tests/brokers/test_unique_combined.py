@@ -16,7 +16,7 @@ from streamfw_postgres import PostgresBroker, Queue
 from streamfw_sqlite import SqliteBroker
 from tests.helpers import eventually
 
-pytestmark = [pytest.mark.postgres, pytest.mark.usefixtures("migrated")]
+pytestmark = [pytest.mark.slow, pytest.mark.postgres, pytest.mark.usefixtures("migrated")]
 
 
 @pytest.fixture
@@ -140,7 +140,6 @@ async def test_the_commit_leaves_one_message(on_postgres, sql, modes, left):
         assert await waiting(app) == left
 
 
-@pytest.mark.slow
 async def test_the_wait_for_a_held_key_ends(on_postgres, database, sql):
     async with App(broker=PostgresBroker(database.dsn, command_timeout=2)).running() as app, sql.transaction():
         await app.publish_unique("q", 1, "u", using=sql)

@@ -11,7 +11,7 @@ from tests.conformance import test_kafka, test_postgres
 
 from .inherited import repeats_inherited
 
-pytestmark = pytest.mark.postgres
+pytestmark = [pytest.mark.slow, pytest.mark.postgres]
 
 
 def share(monkeypatch, broker_type, source_of):

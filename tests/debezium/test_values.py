@@ -18,7 +18,7 @@ from streamfw_postgres.envelopes.forms import PlainForms
 from tests.helpers import eventually
 from tests.postgres.wal.kit import app_of
 
-pytestmark = [pytest.mark.postgres, pytest.mark.usefixtures("migrated")]
+pytestmark = [pytest.mark.slow, pytest.mark.postgres, pytest.mark.usefixtures("migrated")]
 
 EXTREME = r"""create table t (id int primary key, a timestamp default 'infinity', b date default '0044-03-15 BC',
   c timestamptz default '20245-01-01', d time default '24:00', e json default '"\ud83d"', f jsonb default '1e5000',

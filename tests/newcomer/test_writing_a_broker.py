@@ -30,6 +30,8 @@ from tests.helpers import eventually, eventually_blocking
 
 from .blocks import ROOT, Page
 
+pytestmark = pytest.mark.slow
+
 PAGE = Page(ROOT / "docs" / "writing-a-broker.md")
 EXAMPLE = ROOT / "examples" / "file_broker"
 with pytest.MonkeyPatch.context() as patch:
@@ -123,7 +125,6 @@ def test_the_example_runs_the_whole_suite_and_overrides_none_of_it() -> None:
         assert getattr(TestFileBroker, name) is getattr(BrokerConformance, name)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(180)  # three interpreters, on a machine that is busy with other tests
 def test_a_stranger_runs_it_from_a_copy_of_the_example(project: Path) -> None:
     """In a directory of its own, with pytest's defaults: all of it is found; one test of each level is run."""
@@ -140,7 +141,6 @@ def test_a_stranger_runs_it_from_a_copy_of_the_example(project: Path) -> None:
 # The registration
 
 
-@pytest.mark.slow
 def test_the_commands_of_the_page(project: Path) -> None:
     (console,) = [block for block in PAGE.blocks if block.language == "console" and "streamfw run" in block.code]
     export, publish, run = [shlex.split(line.removeprefix("$ ")) for line in console.code.splitlines()]
@@ -172,7 +172,6 @@ def test_its_options_in_the_configuration(project: Path) -> None:
 # What the page says beyond the suite
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_a_message_that_kills_its_process_takes_no_other_along(project: Path, broker: Broker) -> None:
     """Among 40, one kills every process that handles it: it is the only dead letter, after its three attempts."""

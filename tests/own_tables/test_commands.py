@@ -14,6 +14,8 @@ from tests.helpers import eventually
 
 from .kit import bare, handler_of, jobs
 
+pytestmark = pytest.mark.slow
+
 SERVICE = """
 from streamfw import App
 from tests.own_tables.kit import handler_of, jobs

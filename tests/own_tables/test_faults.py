@@ -15,6 +15,7 @@ from .kit import QUICKLY, Job, ack, fetch, handler_of, jobs, only, settle, witho
 # Only in the matrix: another form.
 # Only in the matrix: SQLite has the same leases.
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.cases("repetition", form="advisory"),
     pytest.mark.cases("repetition", db="mysql", form="lease"),
 ]
@@ -76,7 +77,6 @@ async def test_a_row_that_kills_its_process_is_dead_after_a_delivery_alone(db):
     assert await db.column("select n from job where why like '%died%' or why like 'ProcessDied%'") == [3]
 
 
-@pytest.mark.slow
 @pytest.mark.cases("repetition", db=["mysql", "postgres"], form="lease")  # another form of the same
 @pytest.mark.cases("repetition", form="advisory")
 async def test_a_handler_outlasts_its_lease(db, form, monkeypatch):

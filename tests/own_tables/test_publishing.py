@@ -13,6 +13,8 @@ from tests.helpers import eventually
 
 from .kit import QUICKLY, Job, NewJob, Sqlite, handler_of, jobs, without
 
+pytestmark = pytest.mark.slow
+
 JOBS = jobs()
 BARE = QueueTable("job", id="id", name="bare")
 NUMBERS = "select n from job order by id"

@@ -9,6 +9,8 @@ from streamfw.errors import BrokerRefused
 
 from .kit import bare, handler_of, jobs
 
+pytestmark = pytest.mark.slow
+
 CHILD = "create table mail (job bigint, foreign key (job) references job (id) {})"
 
 

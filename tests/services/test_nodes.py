@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 
 import psutil
+import pytest
 
 STARTER = """
 import sys
@@ -19,6 +20,7 @@ _rabbit_node.Node(home / "rabbit")._launch()
 """
 
 
+@pytest.mark.rabbit
 def test_its_starter_ends_without_a_warning(tmp_path):
     for name in ("kafka", "rabbit"):
         (tmp_path / name).mkdir()

@@ -18,6 +18,8 @@ from tests.brokers.cli_kit import Run, commands_on
 from tests.helpers import eventually_blocking
 from tests.services.postgres import Postgres
 
+pytestmark = pytest.mark.slow
+
 SERVICE = """
 import os
 from pathlib import Path
@@ -189,7 +191,6 @@ def test_a_queue_object_cannot_move(run: Run, tmp_path: Path) -> None:
     sys.modules.pop("postgres_queue")
 
 
-@pytest.mark.slow
 def test_a_service_of_two_processes(run: Run, tmp_path: Path) -> None:
     """From an empty database to a drained service: what failed is put back, mended, and shipped."""
     (tmp_path / "service.py").write_text(SERVICE)

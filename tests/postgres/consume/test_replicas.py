@@ -14,7 +14,7 @@ from streamfw_postgres.publish.notifications import Wakes, channel_of
 from streamfw_postgres.sessions import turns
 from tests import helpers
 
-pytestmark = pytest.mark.usefixtures("migrated")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("migrated")]
 
 eventually = partial(helpers.eventually, deadline=40)  # before the poll
 SLOW, COMPUTES = -1, -2
@@ -165,7 +165,6 @@ async def test_replicas_listen_again_some_time_after_the_traffic(service, patien
     await eventually(lambda: all(one.listener._turns.channels == one.listener._channels for one in others))
 
 
-@pytest.mark.slow
 async def test_a_retry_that_is_stored_during_a_drain_wakes_another_replica(service, patient, monkeypatch):
     first, second = await service.start(2, "q", q={"backoff": Backoff(first=0.1, max=0.1)})
     await service.send(SLOW)

@@ -10,6 +10,8 @@ from streamfw_postgres import PostgresBroker
 
 from .kit import Job, fill, finished, jobs, running
 
+pytestmark = pytest.mark.slow
+
 NOWHERE = "postgres://127.0.0.1:1/none"
 
 

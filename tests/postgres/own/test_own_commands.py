@@ -16,6 +16,8 @@ from tests.helpers import eventually
 
 from .kit import broker_of, every_form, running
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def run(database, migrated, tmp_path, monkeypatch):

@@ -6,6 +6,8 @@ from streamfw import discarding
 from streamfw.broker import Subscription
 from streamfw_postgres import PostgresBroker, QueueTable
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("key", [None, "customer"])
 async def test_a_row_that_a_process_holds_stays(database, migrated, key):

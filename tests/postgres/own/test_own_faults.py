@@ -11,6 +11,8 @@ from tests.postgres.postgres_kit import ack, fetch
 
 from .kit import broker_of, fill, jobs
 
+pytestmark = pytest.mark.slow
+
 
 @asynccontextmanager
 async def opened(database, table, **options):

@@ -11,6 +11,8 @@ from tests.postgres.postgres_kit import ack, fetch
 from .kit import every_form, fill, jobs
 from .test_own_faults import opened
 
+pytestmark = pytest.mark.slow
+
 WAITS = {
     "lock": "perform from effect for update",
     "time": "if exists (select from effect) then raise query_canceled; end if",

@@ -14,6 +14,8 @@ from tests.helpers import eventually
 
 from .kit import QUICKLY, Job, every_form, fill, finished, jobs, running
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("name", ['"a ""b"""."t"', '"a ""b""".t', 'a "b".t'])
 async def test_quotes_in_the_name_of_a_schema_and_of_a_value(database, db, name):

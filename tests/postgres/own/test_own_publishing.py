@@ -19,6 +19,8 @@ from tests.helpers import eventually
 
 from .kit import Job, broker_of, every_form, finished, jobs, running
 
+pytestmark = pytest.mark.slow
+
 JOBS = jobs("lease")
 ODD = QueueTable("o\"d %s $1'", id="i$2", payload="b%", queue="q'$1")
 ODD_SQL = """create table "o""d %s $1'" ("i$2" serial primary key, "b%" jsonb, "q'$1" text)"""

@@ -19,6 +19,8 @@ from tests.helpers import eventually
 
 from .kit import Job, broker_of, every_form, finished, jobs, running
 
+pytestmark = pytest.mark.slow
+
 
 def emptied(db, table="t"):
     return eventually(lambda: db.fetchval(f"select not exists (select from {table})"))

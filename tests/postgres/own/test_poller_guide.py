@@ -2,10 +2,14 @@
 
 import runpy
 
+import pytest
+
 from tests.helpers import eventually
 from tests.newcomer.blocks import ROOT, Page
 
 from .kit import running
+
+pytestmark = pytest.mark.slow
 
 TABLE = """
 create table email_job (job_id serial primary key, recipient text, status text default 'pending',

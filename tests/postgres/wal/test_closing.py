@@ -3,6 +3,8 @@
 import asyncio
 from contextlib import suppress
 
+import pytest
+
 from streamfw import subscriber
 from streamfw.errors import BrokerUnavailable
 from streamfw_postgres import Wal
@@ -10,6 +12,8 @@ from streamfw_postgres.wal.reader import LogReader
 from tests.helpers import eventually
 
 from .kit import Order, app_of
+
+pytestmark = pytest.mark.slow
 
 
 async def test_a_reader_that_is_stopped_while_it_cleans_up_after_an_error_closes_its_stream(server, sql, monkeypatch):

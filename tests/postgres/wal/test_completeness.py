@@ -15,7 +15,7 @@ from tests.helpers import eventually, pumps_of
 from .kit import Order, app_of
 from .mirrors import Follower, caught_up, drop_slots, made, newest
 
-pytestmark = pytest.mark.cases("repetition", server="database15")  # another version
+pytestmark = [pytest.mark.slow, pytest.mark.cases("repetition", server="database15")]  # another version
 
 TEN = "insert into orders select g, 'tea' from generate_series(1, 10) g"
 TEXTS = f"""create table t (id int primary key, n int, big text);
@@ -99,7 +99,6 @@ async def test_rows_that_change_while_their_chunk_is_read(server, sql, monkeypat
     assert last == {row["id"]: dict(row) for row in await sql.fetch("table t")} | {40: None}
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_standbys_and_a_crash(own_postgres, caplog, monkeypatch):
     """A copy does not overwrite a commit that waits for its standby, and a crash does not repeat the copy."""

@@ -18,7 +18,7 @@ from tests.services.postgres import Postgres
 
 from .kit import Order, app_of
 
-pytestmark = pytest.mark.cases("repetition", server="database15")  # another version
+pytestmark = [pytest.mark.slow, pytest.mark.cases("repetition", server="database15")]  # another version
 
 
 @pytest.mark.cases("repetition", identity="using index by_item")  # another driver or path
@@ -61,7 +61,6 @@ async def test_rows_that_exist_come_before_their_changes(
     assert operations["snapshot"] == before
 
 
-@pytest.mark.slow
 async def test_a_copy_goes_on_while_there_are_always_changes(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     copied = 0
     going = True

@@ -2,12 +2,16 @@
 
 import asyncio
 
+import pytest
+
 from streamfw import subscriber
 from streamfw_postgres import Wal
 from tests.helpers import eventually, pumps_of
 
 from .kit import Order, app_of
 from .mirrors import caught_up, newest
+
+pytestmark = pytest.mark.slow
 
 
 @newest

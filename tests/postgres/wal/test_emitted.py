@@ -18,7 +18,7 @@ from tests.helpers import eventually
 from tests.services.postgres import Postgres
 
 # Only in the matrix: another version.
-pytestmark = pytest.mark.cases("repetition", server="database15")
+pytestmark = [pytest.mark.slow, pytest.mark.cases("repetition", server="database15")]
 
 QUICK = Backoff(first=0.01, max=0.1)
 

@@ -10,7 +10,7 @@ from tests.helpers import eventually, pumps_of
 
 from .kit import Order, app_of
 
-pytestmark = pytest.mark.usefixtures("migrated")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("migrated")]
 
 ROWS = 500
 INSERT = "insert into orders select g, 'x' from generate_series($1::int, $2::int) g"

@@ -10,6 +10,8 @@ from .mirrors import newest
 from .test_gaps import Shop, is_well, shows_gap
 from .test_gaps import command as command
 
+pytestmark = pytest.mark.slow
+
 SLOTS = "select array(select slot_name from pg_replication_slots where database = current_database() order by 1)"
 WITH_GAP = "select array(select slot from streamfw.slot_record where gaps <> '{}' order by 1)"
 

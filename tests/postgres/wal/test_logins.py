@@ -11,6 +11,8 @@ from tests.services.pgbouncer import pgbouncer
 
 from .mirrors import SLOTS, Follower, newest
 
+pytestmark = pytest.mark.slow
+
 SENDER = f"select active_pid from {SLOTS}"
 
 

@@ -24,6 +24,8 @@ from tests.services.postgres import NEWEST, own
 from .kit import Order, app_of
 from .mirrors import SLOTS, Follower, advised, caught_up, drop_slots, made, newest
 
+pytestmark = pytest.mark.slow
+
 ORDER = "insert into orders values (1, 'tea')"
 
 
@@ -31,7 +33,6 @@ def warned(caplog):
     return [one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING]
 
 
-@pytest.mark.slow
 async def test_a_restore_under_a_running_reader(own_postgres, caplog):
     """With messages, which an outbox emits too. Then a slot that an earlier release has moved beyond the end."""
     seen, admin = [], Admin(own_postgres.facts)
@@ -72,7 +73,6 @@ async def test_a_restore_under_a_running_reader(own_postgres, caplog):
     admin.close()
 
 
-@pytest.mark.slow
 async def test_another_cluster_under_the_same_address(own_postgres, services_directory, caplog):
     """It has a slot of the same name, and has written past our position. Then it crashes, which misses nothing."""
     follower, admin = Follower(own_postgres.facts), Admin(own_postgres.facts)

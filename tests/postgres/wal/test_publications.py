@@ -15,7 +15,7 @@ from tests.helpers import eventually
 from .kit import Order, app_of
 from .mirrors import SLOTS, Follower, advised, caught_up, drop_slots, made, newest
 
-pytestmark = pytest.mark.usefixtures("migrated")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("migrated")]
 
 WRITES = "insert into t (id) values (1); update t set v = 2; delete from t"
 ORDER = "insert into orders values (1, 'tea')"

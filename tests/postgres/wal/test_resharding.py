@@ -21,7 +21,7 @@ from tests.services.postgres_pair import pair
 
 from .kit import Order, app_of, reshard
 
-pytestmark = pytest.mark.usefixtures("migrated")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("migrated")]
 
 ROWS = 12
 newest = pytest.mark.parametrize("server", ["database"], indirect=True)
@@ -204,7 +204,6 @@ async def test_refusals(server, sql):
     assert await _has_slots(sql, 1)
 
 
-@pytest.mark.slow
 @pytest.mark.cases("repetition", before=3)
 @pytest.mark.timeout(240)
 @newest
@@ -281,7 +280,6 @@ async def test_with_a_standby(way):
         assert not await _gaps(servers.primary)
 
 
-@pytest.mark.slow
 @newest
 async def test_the_commands(server, sql, tmp_path):
     async def run(*arguments):

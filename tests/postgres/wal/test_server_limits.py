@@ -15,6 +15,8 @@ from tests.services.postgres import NEWEST, own
 
 from .kit import Order
 
+pytestmark = pytest.mark.slow
+
 SMALL = {"max_slot_wal_keep_size": "32MB", "min_wal_size": "32MB", "max_wal_size": "48MB", "wal_keep_size": "0"}
 
 

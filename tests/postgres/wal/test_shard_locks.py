@@ -7,6 +7,8 @@ import pytest
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.wal.shards import Share
 
+pytestmark = pytest.mark.slow
+
 
 class Interrupted(DedicatedConnection):
     """Raises a cancellation once, either "before" a statement is sent or "after" the server has run it."""

@@ -21,6 +21,7 @@ from tests.services.postgres import Postgres
 from .kit import Order, app_of
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.usefixtures("migrated"),
     pytest.mark.cases("repetition", server="database15"),  # another version
 ]
@@ -39,7 +40,6 @@ def _difference(found: list[str], expected: list[str]) -> str:
     return f"missing {missing[:5]}, {len(found) - len(set(found))} twice, at {place}: {found[place : place + 8]}"
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(150)
 async def test_processes_share_the_changes_of_a_table(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     """More of them join while rows change. Every change is handled once, and those of a row in order. When they leave,
@@ -88,7 +88,6 @@ async def test_processes_share_the_changes_of_a_table(server: Postgres, sql: asy
         await eventually(lambda: all(seen[row][-1:] == ["deleted"] for row in rows), 30)
 
 
-@pytest.mark.slow
 async def test_a_process_with_its_share_does_not_ask_for_other_shards(server, sql, monkeypatch):
     def member():
         @subscriber(Wal("orders", shards=SHARDS))

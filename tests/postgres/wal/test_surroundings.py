@@ -17,7 +17,7 @@ from tests.services.postgres import NEWEST, own
 from .kit import app_of
 from .mirrors import SLOTS, Follower, advised, caught_up, made, newest
 
-pytestmark = pytest.mark.usefixtures("migrated")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("migrated")]
 
 ORDER = "insert into orders values (1, 'tea')"
 SENDER = f"select active_pid from {SLOTS}"
@@ -30,7 +30,6 @@ def counted(monkeypatch, owner, name):
     return calls
 
 
-@pytest.mark.slow
 @newest
 async def test_a_chunk_of_large_rows_is_bounded(server, sql, monkeypatch):
     monkeypatch.setattr(copying, "_BYTES", 100_000)
@@ -135,7 +134,6 @@ async def test_old_descriptions_of_a_table_are_forgotten(server, sql, monkeypatc
     assert len(follower.seen) == 60
 
 
-@pytest.mark.slow
 @newest
 async def test_a_server_that_decodes_in_silence_gets_more_time(server, sql, monkeypatch, caplog):
     monkeypatch.setattr(readers, "_SILENT", 1.2)
@@ -176,7 +174,6 @@ async def test_failover_is_set_on_a_slot_that_exists(server, sql):
     assert await sql.fetchval(f"select failover from {SLOTS}")
 
 
-@pytest.mark.slow
 @newest
 async def test_a_new_slot_waits_for_a_long_transaction_and_names_it(server, sql, monkeypatch, caplog):
     monkeypatch.setattr(setup, "_SLOW", 2.0)
@@ -241,7 +238,6 @@ def test_mistakes(sources, said):
         app.build()
 
 
-@pytest.mark.slow
 async def test_other_encodings_and_prepared_transactions(services_directory):
     with own(NEWEST, services_directory, settings={"max_prepared_transactions": "1"}) as started:
         how = "template template0 encoding win1252 locale_provider libc locale 'C'"

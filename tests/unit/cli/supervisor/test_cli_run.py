@@ -16,7 +16,7 @@ from streamfw.cli.supervisor import fleet, worker
 from streamfw.outcome import Backoff
 from tests.unit.cli_rig import SERVICE, SLOW, Start, starting
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
 
 @pytest.fixture
@@ -107,7 +107,6 @@ def test_waiting_for_a_server_is_bounded(start: Start) -> None:
     assert "nobody answers; trying again" in running.said
 
 
-@pytest.mark.slow
 def test_the_configuration_file_wins_over_the_apps_own(start: Start) -> None:
     running = start("service:app", "--config", "other.toml")
     assert running.code() == 1
@@ -128,7 +127,6 @@ def test_the_brokers_url_is_checked_with_everything_else(start: Start) -> None:
 # -- several
 
 
-@pytest.mark.slow
 def test_several_workers_drain(start: Start) -> None:
     running = start("service:app", "--workers", "2", BODY="until the drain")
     workers = running.until_runs(2)
@@ -141,7 +139,6 @@ def test_several_workers_drain(start: Start) -> None:
     assert running.noted("done") == running.noted("ended") == workers
 
 
-@pytest.mark.slow
 def test_a_signal_to_every_process_drains_too(start: Start) -> None:
     """As a service manager sends it. What the parent asks for must not count as a worker's second signal."""
     running = start("service:app", "--workers", "2", BODY="until the drain")
@@ -165,7 +162,6 @@ def test_a_second_signal_ends_all_at_once(start: Start) -> None:
     assert not running.noted("ended")
 
 
-@pytest.mark.slow
 def test_a_killed_worker_comes_back(start: Start) -> None:
     running = start("service:app", "--workers", "2")
     workers = running.until_runs(2)
@@ -179,7 +175,6 @@ def test_a_killed_worker_comes_back(start: Start) -> None:
     assert running.noted("ended") == again
 
 
-@pytest.mark.slow
 def test_a_worker_that_drained_by_itself_comes_back(start: Start) -> None:
     running = start("service:app", "--workers", "2")
     victim = min(running.until_runs(2))
@@ -189,7 +184,6 @@ def test_a_worker_that_drained_by_itself_comes_back(start: Start) -> None:
     assert running.end() == 0
 
 
-@pytest.mark.slow
 def test_the_end_of_the_parent_drains_the_workers(start: Start) -> None:
     running = start("service:app", "--workers", "2")
     workers = running.until_runs(2)
@@ -198,7 +192,6 @@ def test_the_end_of_the_parent_drains_the_workers(start: Start) -> None:
     assert running.noted("ended") == workers
 
 
-@pytest.mark.slow
 def test_a_worker_that_blocks_does_not_outlive_its_parent(start: Start) -> None:
     running = start("service:app", "--workers", "2", BODY="block", DRAIN="0")
     running.until_noted("began")
@@ -217,7 +210,6 @@ def test_a_worker_that_still_imports_does_not_outlive_its_parent(start: Start, t
     running.until(running.nobody_left, "no worker is left")
 
 
-@pytest.mark.slow
 def test_a_signal_while_a_worker_still_imports(start: Start, tmp_path: Path) -> None:
     (tmp_path / "slow.py").write_text(SLOW)
     running = start("slow:app", "--workers", "2")
@@ -227,7 +219,6 @@ def test_a_signal_while_a_worker_still_imports(start: Start, tmp_path: Path) -> 
     running.until(running.nobody_left, "no worker is left")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("app", "said"),
     [("wrong", "1. first('a'): workers: 0 is below 1"), ("refused", "the password is wrong"), ("absent", "Apps in it")],
@@ -239,7 +230,6 @@ def test_what_cannot_start_is_said_once(start: Start, app: str, said: str) -> No
     assert "ended with exit code 1 before it ran\n" in running.said
 
 
-@pytest.mark.slow
 def test_one_that_cannot_start_ends_the_others(start: Start) -> None:
     running = start("service:narrow", "--workers", "2")
     assert running.code() == 1
@@ -248,7 +238,6 @@ def test_one_that_cannot_start_ends_the_others(start: Start) -> None:
     assert len(running.noted("ended")) == 1
 
 
-@pytest.mark.slow
 def test_a_signal_while_the_workers_wait_for_a_server(start: Start) -> None:
     running = start("service:away", "--workers", "2")
     running.until_said("nobody answers; trying again")
@@ -257,7 +246,6 @@ def test_a_signal_while_the_workers_wait_for_a_server(start: Start) -> None:
     running.until(running.nobody_left, "no worker is left")
 
 
-@pytest.mark.slow
 def test_one_that_comes_back_broken_does_not_end_the_others(start: Start) -> None:
     """A deployment is half done, and a worker crashes meanwhile."""
     running = start("service:app", "--workers", "2")
@@ -272,7 +260,6 @@ def test_one_that_comes_back_broken_does_not_end_the_others(start: Start) -> Non
     assert running.end() == 0
 
 
-@pytest.mark.slow
 def test_one_that_comes_back_broken_ends_the_service_when_it_was_the_last(start: Start) -> None:
     running = start("service:app", "--supervise")
     (worker,) = running.until_runs(1)
@@ -317,7 +304,6 @@ def test_the_pause_grows() -> None:
     assert bounds[-1] == 30.0
 
 
-@pytest.mark.slow
 def test_only_some_subscribers(start: Start) -> None:
     running = start("service:app", "--only", "work")
     running.until_said("runs with 1 subscriber")

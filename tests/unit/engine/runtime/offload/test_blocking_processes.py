@@ -24,6 +24,8 @@ from tests.helpers import eventually, eventually_blocking, pumps_of
 from tests.unit import blocking_handlers as handlers
 from tests.unit.blocking_handlers import Done, Order
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[5]
 SOON = 30.0  # seconds: an interpreter has to start, on a busy machine
 
@@ -237,7 +239,6 @@ async def test_a_timeout_kills_the_child_and_all_that_it_started(tmp_path: Path)
         assert pool(app).deaths == 0, "it was we who ended it"
 
 
-@pytest.mark.slow
 async def test_a_drain_kills_what_does_not_end_and_gives_it_back(tmp_path: Path) -> None:
     broker = MemoryBroker("memory://")
     app = App(handlers.stops, brokers={"default": broker}, drain_timeout=0.05)
