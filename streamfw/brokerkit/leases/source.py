@@ -472,8 +472,10 @@ class TableSource(Source, Generic[Row]):
         except (BrokerError, TimeoutError) as error:
             text = "%r: what is out could not be given back, its leases end by themselves: %s"
             self._table.log.warning(text, self, str(error) or f"no answer within {CLOSING:g} s")
-        finally:  # after a stall, the pump's deadline has passed too
-            await self._disconnect()
+        finally:  # after a stall, the pump's deadline has passed too, and limits this step no more
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CLOSING):
+                    await self._disconnect()
 
     async def _stop_tasks(self) -> None:
         await self._renewer.close()

@@ -61,3 +61,17 @@ async def test_a_member_that_closed_during_an_outage_leaves_after_it(on, monkeyp
         second = await _limited(on)
         await eventually(lambda: second._shards.token)
     await eventually(lambda: second.health().state != "standby")
+
+
+async def test_a_cancelled_close_does_not_wait_for_a_silent_server(on, monkeypatch):
+    source = await _limited(on)
+
+    async def interrupted():
+        closing.cancel()
+        await asyncio.sleep(0)
+
+    monkeypatch.setattr("streamfw.brokerkit.leases.source.CLOSING", 0.2)
+    monkeypatch.setattr(source, "_give_back", interrupted)
+    monkeypatch.setattr(source, "_disconnect", asyncio.Event().wait)
+    closing = asyncio.create_task(source.close())
+    await eventually(closing.done)
