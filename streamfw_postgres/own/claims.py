@@ -99,6 +99,7 @@ class ClaimSql:
         def column(role: str, form: str) -> str:
             return form.format(sql[role]) if role in roles else "null"
 
+        times = [sql.seconds(role) for role in ("created", "due") if role in roles]
         raw = "headers" in roles and sql.column("headers").base == "bytea"
         return ", ".join(
             [
@@ -113,7 +114,7 @@ class ClaimSql:
                 "null" if attempt else sql.fence,
                 expired,
                 lock,
-                sql.seconds("due") if "due" in roles else "null",
+                f"greatest({', '.join(times)})" if times else "null",
             ]
         )
 

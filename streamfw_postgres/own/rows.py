@@ -52,7 +52,8 @@ Take = Callable[[bool | None, tuple[object, ...]], Awaitable[list[asyncpg.Record
 
 class OwnRow(TableRow, gc=False, kw_only=True):
     """A claimed row. `lock`: its advisory lock, in that form. `written`: its outcome is stored.
-    `moves`: see `Moves`. `due`: the time in its column for ``due=``. `expired`: its last lease has expired."""
+    `moves`: see `Moves`. `due`: the later of its times for ``created=`` and ``due=``.
+    `expired`: its last lease has expired."""
 
     lock: int | None = None
     written: bool = False
@@ -64,7 +65,7 @@ class OwnRow(TableRow, gc=False, kw_only=True):
 
     def due_again(self) -> float:
         """See `Delivery.due_again`."""
-        return became_due(self.timestamp, self.due, self.expired)
+        return became_due(self.due, self.expired)
 
 
 class OwnRows(FencedRows):

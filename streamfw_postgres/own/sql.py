@@ -115,7 +115,9 @@ class TableSql:
 
     def seconds(self, role: str) -> str:
         """Return the column of a role as seconds since 1970. No value is out of range."""
-        return f"{self[role]}::float8" if self._in_seconds(role) else f"date_part('epoch', {self[role]})"
+        if self._in_seconds(role):
+            return f"{self[role]}::float8"
+        return f"date_part('epoch', {self[role]}::timestamptz)"
 
     def is_later(self, role: str) -> str:
         """Return the condition that the time of a role has not come."""

@@ -7,7 +7,7 @@ import pytest
 from streamfw import Batch, subscriber
 from tests.helpers import eventually, pumps_of
 
-from .kit import Job, bare, jobs
+from .kit import Job, bare, jobs, without
 
 HOUR = 3600
 
@@ -36,7 +36,7 @@ async def test_a_fetched_row_ages_from_the_later_of_its_times(db, made, due):
     assert HOUR <= age <= HOUR + time.time() - began
 
 
-@pytest.mark.parametrize("due", [0, -(2**62)])
+@pytest.mark.parametrize("due", [0, 5 * HOUR, -(2**62)])
 async def test_a_due_time_that_means_at_once_is_no_age(db, due):
     began = time.time()
     await db.sql(
@@ -50,3 +50,16 @@ async def test_the_time_before_an_expired_lease_is_no_age(db):
     began = time.time()
     await db.sql(f"insert into job (run_at, locked_until) values ({db.at(-HOUR)}, {db.at(-1)})")
     assert await first_age(db, jobs()) <= 1 + time.time() - began
+
+
+@without("sqlite", "mysql")
+@pytest.mark.parametrize("zone", ["UTC+5", "UTC-9"])
+async def test_a_time_without_a_zone_has_that_of_the_session(db, zone):
+    began = time.time()
+    (name,) = await db.column("select current_database()")
+    await db.sql(
+        f"alter database {name} set timezone = '{zone}'",
+        "create table t (id int primary key not null, n int, held $time null, made timestamp)",
+        f"insert into t (id, n, made) values (1, 1, ({db.at(-HOUR)}) at time zone '{zone}')",
+    )
+    assert HOUR <= await first_age(db, bare("lease", created="made")) <= HOUR + time.time() - began

@@ -95,13 +95,15 @@ def attempts_after(ending: Ending[TableRow]) -> int:
     return ending.row.attempt - (ending.kind in (BACK, DEFER))
 
 
-def became_due(created: float, due: float, expired: bool) -> float:
+def became_due(latest: float, expired: bool) -> float:
     """Return when a claimed row became due, in seconds since 1970, or 0 if that is unknown.
 
-    The claim has overwritten the end of an `expired` lease. A time up to the first second of 1970 means "at once".
+    `latest` is the later of its times for ``created=`` and ``due=``. A time up to the first day of 1970 means "at
+    once". The claim has overwritten the end of an `expired` lease.
     """
-    latest = max(created, due)
-    return 0.0 if expired or latest <= 1 else latest
+    if expired or latest <= 86_400:
+        return 0.0
+    return latest
 
 
 def recoveries(attempt: int, attempts: int | None) -> int:

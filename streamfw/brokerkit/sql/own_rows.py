@@ -58,7 +58,7 @@ class _OwnRow(SqlRow, gc=False, kw_only=True):
 
     def due_again(self) -> float:
         """See `Delivery.due_again`."""
-        return became_due(self.timestamp, self.due, self.expired)
+        return became_due(max(self.timestamp, self.due), self.expired)
 
 
 class _NotQueried(BrokerRefused):
