@@ -309,10 +309,12 @@ async def test_one_node_for_all_users_of_a_run_and_what_a_killed_run_left_is_rem
 def test_programs_that_are_missing_are_named(
     temporary: Path, monkeypatch: pytest.MonkeyPatch, lacking: str, package: str
 ) -> None:
+    programs = temporary / "lib/rabbitmq/sbin"  # the launcher also looks for Erlang three folders above
+    programs.mkdir(parents=True)
     for name in {"rabbitmq-server", "rabbitmqctl"} - {lacking}:
-        (temporary / name).touch()
+        (programs / name).touch()
     monkeypatch.delenv("TEST_RABBITMQ_ROOT", raising=False)
-    monkeypatch.setenv("TEST_RABBITMQ_PROGRAMS", str(temporary))
+    monkeypatch.setenv("TEST_RABBITMQ_PROGRAMS", str(programs))
     if lacking == "erl":
         monkeypatch.setenv("PATH", str(temporary))
         monkeypatch.setattr("tests.services._rabbit_node.make_certificates", lambda where: (where / "ca.crt").touch())
