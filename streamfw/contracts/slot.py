@@ -105,6 +105,7 @@ class Slot:
         # The current call:
         self.message: object = None
         self.handled: Delivery | None = None  # of the messages that share a commit, the one whose handler runs
+        self.uncalled: Sequence[Delivery] = ()
         self.options = _NO_OPTIONS
         self._case: tuple[object, str] | None = None  # a message, and the case that its switch has chosen
         self.in_thread = False
@@ -245,6 +246,10 @@ class Slot:
         held = list(self.holds)
         self.holds.clear()
         return held
+
+    def note_uncalled(self, messages: Sequence[Delivery]) -> None:
+        """Show the messages that are settled with the running batch although its handler does not get them."""
+        self.uncalled = messages
 
     @property
     def busy(self) -> bool:

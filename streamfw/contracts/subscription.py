@@ -128,7 +128,7 @@ class PumpControl(Protocol):
 
     def at_work(self) -> Sequence[Delivery]:
         """Return the deliveries whose handlers run, or have ended without a call of `Source.settle` yet. A lost
-        delivery also counts while its settlement is blocked."""
+        delivery also counts while its settlement is blocked, and an undecodable or expired one while its batch runs."""
 
     def not_yet_begun(self) -> Sequence[Delivery]:
         """Return the deliveries of `at_work` that are still in middleware, or wait for a limit, a transaction or a

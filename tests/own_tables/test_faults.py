@@ -348,6 +348,23 @@ async def test_the_batch_of_a_deleted_row_does_not_wait_for_its_lease(db, order)
     assert await db.column("select max(tries) from job") == [1]
 
 
+@pytest.mark.parametrize("order", [None, "key"])
+@pytest.mark.parametrize("garbled", [4, 6], ids=["before it", "after it"])
+async def test_an_undecodable_row_in_the_batch_of_a_deleted_row_does_not_wait_for_its_lease(db, order, garbled):
+    await db.fill(6, lambda n: "k")
+    table = jobs(lease=3600, query=f"select id, nullif(n, {garbled}) as n from claimed")
+
+    @subscriber(table, transactional=True, batch=Batch(3), ordered_by=order, prefetch=6)
+    async def handle(some: list[Job], connection: db.Transaction) -> None:
+        if db.name != "sqlite" and some[0].n == 1:  # its one writer could not claim meanwhile
+            await db.has(6, "job where locked_until is not null")
+        await db.inside(connection, "delete from job where id = 5")
+
+    async with db.running(handle):
+        await db.finished(4)
+        await db.has(1, f"job where id = {garbled} and dead_at is not null")
+
+
 async def passed_over(db, table, ordered_by=None):
     await db.fill(6, lambda n: n % 3)
     async with db.running(handler_of(table, ordered_by=ordered_by)) as app:

@@ -105,7 +105,8 @@ class Control:
 
     def at_work(self) -> Sequence[Delivery]:
         running = [one for slot in self._pool.slots if slot.message is not None for one in slot.messages]
-        return [*running, *self._flow.settler.before_source]
+        uncalled = [one for slot in self._pool.slots for one in slot.uncalled]
+        return [*running, *uncalled, *self._flow.settler.before_source]
 
     def not_yet_begun(self) -> Sequence[Delivery]:
         return self._pool.not_yet_begun()

@@ -204,7 +204,10 @@ class BatchWorkerPool(WorkerPool):
         verdict: Verdict = []
         if good:
             originals = list(map(self.originals.of, good))
+            if endings:
+                slot.note_uncalled([message for message in kept if id(message) in endings])
             result = await self._call(slot, options, good, values)
+            slot.note_uncalled(())
             if result is None and not endings:
                 self._acknowledge(kept, lanes)
                 return
