@@ -53,7 +53,6 @@ class PoolerSession(Session):
     pooled = True
     _protocol: Any
     _server_caps: Any
-    _transport: Any
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)

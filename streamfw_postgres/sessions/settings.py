@@ -99,6 +99,7 @@ class Session(asyncpg.Connection):
     of_role: tuple[list[str], list[str]] = ([], [])
     limits: Mapping[str, float] = {}
     on_terminate: Callable[[int], None] | None = None  # gets the id of the server process
+    _transport: asyncio.Transport
     _along = ""
     _is_given_up = False
     prepared: set[str] | None = None  # statements known by SQL's PREPARE; None where that would leak
@@ -159,8 +160,14 @@ class Session(asyncpg.Connection):
         """See `asyncpg.Connection.close`."""
         if not self.is_closed():
             self._is_given_up = True
-        async with asyncio.timeout(timeout):  # asyncpg before 0.32 would wait for a silent server
-            await super().close(timeout=timeout)
+        # While a cancellation has no answer, asyncpg 0.31 ignores the timeout, and later leaves its socket open.
+        try:
+            async with asyncio.timeout(timeout):
+                await super().close(timeout=timeout)
+        except BaseException:
+            if not self._transport.is_closing():
+                self._transport.abort()
+            raise
 
     @property
     def state(self) -> State:

@@ -3,12 +3,14 @@
 import asyncio
 from contextlib import nullcontext, suppress
 
+import asyncpg
 import pytest
 
 from streamfw.errors import BrokerUnavailable
 from streamfw_postgres.sessions.settings import Session
 from tests.helpers import eventually
 from tests.postgres.postgres_kit import kit
+from tests.services.proxy import Proxy
 
 pytestmark = pytest.mark.usefixtures("migrated")
 
@@ -95,3 +97,15 @@ async def test_a_wait_for_a_cancellation_spoils_no_later_statement(database, mon
                 return await role.value("select 3")
 
         assert await eventually(answers) == 3
+
+
+async def test_closing_gives_up_the_socket_if_a_cancellation_has_no_answer(database):
+    async with Proxy.to_tcp("127.0.0.1", database.port) as proxy:
+        session = await asyncpg.connect(database.at(proxy.host, proxy.port).dsn, connection_class=Session)
+        proxy.black_hole()
+        with pytest.raises(TimeoutError):
+            await session.execute("select 1", timeout=0.01)
+        with pytest.raises(TimeoutError):
+            await session.close(timeout=0.01)
+        proxy.resume()
+        await eventually(lambda: proxy.connections == 0)
