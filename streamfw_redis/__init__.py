@@ -3,7 +3,7 @@
 try:
     import hiredis  # noqa: F401 - only to name the extra if it is missing
 except ImportError as error:
-    raise ImportError("streamfw_redis needs hiredis: pip install 'streamfw[redis]'", name="redis") from error
+    raise ImportError("streamfw_redis needs hiredis: pip install 'streamfw[redis]'", name="hiredis") from error
 
 from .broker import RedisBroker
 from .consume.channel import Channel

@@ -37,6 +37,7 @@ EXTRAS: Final = {
     "asyncmy": "mysql",
     "mysql": "mysql",
     "mariadb": "mysql",
+    "hiredis": "redis",
     "redis": "redis",
     "nats": "nats",
     "jinja2": "dashboard",

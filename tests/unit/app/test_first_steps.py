@@ -135,7 +135,7 @@ def test_a_missing_client_names_its_extra(scheme: str, client: str, extra: str) 
     run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
     package = {"nats": "nats-py"}.get(client, client)
     assert run.stdout == f"streamfw_{extra} needs {package}: pip install 'streamfw[{extra}]'\n"
-    assert run.stderr.endswith(f"install it with: pip install 'streamfw[{extra}]'\n")
+    assert run.stderr.endswith(f" {client}; install it with: pip install 'streamfw[{extra}]'\n")
 
 
 WINDOWS = """
