@@ -3,6 +3,7 @@
 import asyncio
 import importlib
 import os
+import re
 import sqlite3
 import sys
 from contextlib import closing
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from streamfw import App, subscriber
+from tests.helpers import eventually_blocking
 
 from .blocks import ROOT, Page
 from .test_docs import empty_directory  # noqa: F401
@@ -50,3 +52,26 @@ async def test_an_order_that_arrives_twice_is_billed_once():
                 await app.publish("orders", billing.Order(order, "tea"), message_id=str(order))
             assert {await receipts.get(), await receipts.get()} == {1, 2}
         assert db.execute("select id from sale").fetchall() == [(1,), (2,)]
+
+
+@pytest.mark.redis
+def test_the_steps_for_billing_store_a_sale(tmp_path, own_redis):
+    Page(ROOT / "README.md").write(tmp_path)
+    billing = tmp_path / "billing.py"
+    billing.write_text(billing.read_text().replace("redis://localhost", own_redis.url))
+    text = (ROOT / "README.md").read_text()
+    create, run = re.search("Run `(.*)` in `shop.db`, start `(.*)`", text).groups()
+    publish = re.search("streamfw publish .*", text)[0]
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as db:
+
+        class Reader(Walk):
+            def look(self):
+                eventually_blocking(lambda: db.execute("select id from sale").fetchall())
+
+        db.execute(create)
+        reader = Reader(tmp_path, os.environ | {"PATH": path, "STREAMFW_BROKERS__DEFAULT__URL": own_redis.url})
+        start = f"```console background\n$ {run}\n... billing runs with ...\n```\n"
+        reader.follow(f"{start}```console\n$ {publish}\n```\n<!-- look -->\n")
+        assert db.execute("select id from sale").fetchall() == [(1,)]
