@@ -81,7 +81,7 @@ GUARANTEES = {
     "Jobs and sets end right": {"brokers and stores in turn": ["jobs"]},
     "Poison harms no others": {"Postgres": ["postgres-lease-poison", "postgres-rowlock-poison"]},
     "Deploys lose nothing": {"Postgres": ["operations"]},
-    "Features work together": {"random services": ["combinations"]},
+    "Features work together": {"random services": ["combinations-1", "combinations-2", "combinations-3"]},
     "Your tables stay intact": {"own tables": ["own-table-shapes"], "changes of tables": ["postgres-wal-tables"]},
     "Gaps in a log are reported": {
         "changes of tables": ["postgres-wal-operators"],

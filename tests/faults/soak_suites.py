@@ -385,16 +385,22 @@ def _rabbit_cuts(server: OwnRabbit, directory: Path, seed: int) -> Counts:
 AT_WORK = 5.0  # seconds from when the server takes connections until every subscriber has handled a fresh message
 
 
-SUITES: tuple[Suite[Any], ...] = (
-    Suite(
-        "combinations",
+def _combinations(part: int) -> Suite[Any]:
+    """Return a part of the longest suite. The parts have their own seeds, and can run side by side."""
+    rounds = 6
+    return Suite(
+        f"combinations-{part + 1}",
         "40 random services that combine brokers, transactions, inbox, outbox, limits, neighbours and faults",
-        soak_round,
+        lambda servers, directory, seed: soak_round(servers, directory, seed + part * rounds),
         combination_servers,
-        rounds=18,
+        rounds=rounds,
         seconds=270,
         uses_sqlite=True,
-    ),
+    )
+
+
+SUITES: tuple[Suite[Any], ...] = (
+    *map(_combinations, range(3)),
     Suite(
         "postgres-lease-kills",
         "worker processes killed 5 times while 2,000 messages flow",
