@@ -457,9 +457,9 @@ class WorkerPool:
         return dropped
 
     def lose(self, gone: Callable[[Delivery], bool]) -> None:
-        """Mark running messages as lost if they match."""
+        """Mark the messages of running calls as lost if they match."""
         for slot in self.slots:
-            for message in slot.messages:
+            for message in (*slot.messages, *slot.uncalled):
                 if gone(message):
                     message.lost = True
 

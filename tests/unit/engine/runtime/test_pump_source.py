@@ -11,11 +11,11 @@ from typing import Annotated, Any
 import msgspec
 import pytest
 
-from streamfw import Attempt, Message
+from streamfw import Attempt, Batch, Message
 from streamfw.broker import Settlement
 from streamfw.engine.runtime import pump as pump_module
 from streamfw.engine.runtime.fetching import fetcher, reopener
-from streamfw.errors import BrokerClosed, BrokerRefused
+from streamfw.errors import BrokerClosed, BrokerRefused, CodecUnavailable
 from streamfw.outcome import Ack, DeadLetter, Outcome, Policy, Retry
 from tests.helpers import eventually
 from tests.unit.rig import BARE, NATIVE, FakeSource, Order, away, prepared, pumping, quick, run_all, turns
@@ -79,6 +79,29 @@ async def test_a_source_takes_back_what_has_not_begun(workers: int) -> None:
         await eventually(lambda: pump.in_flight == 0)
         source.out.clear()  # it is the source's again
     assert sorted(begun) == sorted({*range(workers), 2, *range(20, 29)}), "what was taken back is not begun"
+
+
+@either_way
+async def test_a_message_that_waits_for_its_codec_is_lost_with_its_batch(capabilities, monkeypatch) -> None:
+    begun = []
+
+    async def handle(orders: list[Order]) -> None:
+        begun.extend(order.id for order in orders)
+        rig.pump.control.hold()
+        rig.pump.control.release(drop=lambda _: True)
+
+    def decode(body):
+        order = msgspec.json.decode(body, type=Order)
+        if order.id == 1 and not begun:
+            raise CodecUnavailable("no registry")
+        return order
+
+    source = FakeSource(prepared(2), capabilities)
+    async with pumping(handle, source, batch=Batch(2), start=False) as rig:
+        monkeypatch.setattr(rig.pump.control._pool, "decode", decode)
+        rig.pump.start()
+        await eventually(lambda: begun and rig.pump.in_flight == 0)
+    assert begun == [0]
 
 
 async def test_a_retry_waits_in_the_process_for_as_long_as_the_broker_lets_it(
