@@ -83,7 +83,8 @@ class Feed:
         """What workers have taken and not settled, by number."""
         self.following = False
         """Whether other processes handle these changes."""
-        self._held = False
+        self.is_held = False
+        """Whether it keeps the subscriber from beginning handlers."""
         # A handler that takes the new row gets no change without one.
         takes_all = decoder is None or decoder.takes_change
         self.operations: frozenset[Operation] = frozenset(
@@ -169,9 +170,9 @@ class Feed:
         self.wake()  # these may have waited for a lost change
         for delivery in self.open.values():
             delivery.lost = True
-        if self.open or self._held:
+        if self.open or self.is_held:
             self.open.clear()
-            self._held = False
+            self.is_held = False
             self._subscription.pump.hold()
             self._subscription.pump.release(drop=_is_lost)
 
@@ -182,14 +183,14 @@ class Feed:
 
     def suspend(self) -> None:
         """Run no handler until `resume` or `lose`, because another process may take the slot."""
-        self._held = True
+        self.is_held = True
         self._subscription.pump.hold()
         self._subscription.pump.cancel_ordered(lambda change: self._is_ours(change, 0, math.inf))
 
     def resume(self) -> None:
         """Continue after `suspend`."""
-        if self._held:
-            self._held = False
+        if self.is_held:
+            self.is_held = False
             self._subscription.pump.release()
 
     async def wait_for_lost(self, seconds: float) -> None:
@@ -199,7 +200,7 @@ class Feed:
     async def rest(self, seconds: float) -> bool:
         """Begin no handler until `lose`, and wait until the running ones are settled, at most so long. Return whether
         they are."""
-        self._held = True
+        self.is_held = True
         self._subscription.pump.hold()
         return await self._subscription.pump.quiesce(seconds)
 

@@ -312,7 +312,10 @@ class LogReader:
 
     def _tell(self, error: BrokerError | None) -> None:
         self.error = error
+        is_final = error is not None and not error.transient
         for feed in self.changes.feeds.values():
+            if is_final and feed.is_held:
+                feed.lose()  # only a fetch raises the error, and a full pump does not fetch
             feed.wake()
 
     async def _is_free(self) -> bool:

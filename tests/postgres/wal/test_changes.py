@@ -23,8 +23,9 @@ from streamfw.testing import TestApp
 from streamfw_postgres import Change, PostgresBroker, SlotWatch, Wal, WalMessages, migrate, slot_watch
 from streamfw_postgres.wal import columns, distribution, reader, readers
 from streamfw_postgres.wal.values import known_types
-from tests.helpers import eventually, pumps_of
+from tests.helpers import PATIENCE, eventually, pumps_of
 from tests.services.postgres import Postgres
+from tests.services.proxy import Proxy
 
 from .kit import Order, app_of
 
@@ -575,6 +576,35 @@ async def test_a_slot_that_was_dropped_is_no_secret(
     await eventually(lambda: sql.fetch(f"{drop} and not active"))
     async with app_of(server, handle).running():
         assert "was created again: its subscribers have missed all changes" in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("prefetch", [1, 100], ids=["full", "with room"])
+async def test_a_suspended_subscriber_ends_if_its_slot_is_gone_after_the_outage(server, sql, prefetch):
+    begun = asyncio.Event()
+    suspended = asyncio.Event()
+    drop = "select pg_drop_replication_slot(slot_name) from pg_replication_slots where database = current_database()"
+
+    @subscriber(Wal("orders"), ordered_by="key", prefetch=prefetch)
+    async def handle(order: Order) -> None:
+        begun.set()
+        await suspended.wait()
+
+    async def run(proxy):
+        async with app_of(server.at(proxy.host, proxy.port), handle).running() as app:
+            await sql.execute("insert into orders select n, 'tea' from generate_series(1, 9) n")
+            await begun.wait()
+            await proxy.refuse()
+            proxy.cut()
+            await eventually(lambda: pumps_of(app)[0].source.feeds[0].is_held)
+            suspended.set()
+            await eventually(lambda: sql.fetch(f"{drop} and not active"))
+            await proxy.listen()
+            await asyncio.sleep(PATIENCE)
+
+    async with Proxy.to_tcp("127.0.0.1", server.port) as proxy:
+        with pytest.raises(BrokerRefused, match="was dropped"):
+            await run(proxy)
 
 
 @pytest.mark.repetition
