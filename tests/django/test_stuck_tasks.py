@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable
+from contextlib import suppress
 
 import psutil
 import pytest
@@ -199,7 +200,8 @@ def test_other_ways_to_run(project: Project, way: str) -> None:
         assert worker.wait() == 0, log(project)
     assert results(project, ids) == [TIMED_OUT, TIMED_OUT, DONE], log(project)
     program = int((project.path / "program").read_text())
-    assert not psutil.pid_exists(program) or psutil.Process(program).status() == psutil.STATUS_ZOMBIE
+    with suppress(psutil.NoSuchProcess):
+        assert psutil.Process(program).status() == psutil.STATUS_ZOMBIE
 
 
 def test_after_sigterm_the_timeout_is_stored_and_nothing_starts_again(project: Project) -> None:
