@@ -137,6 +137,10 @@ class PumpControl(Protocol):
     def in_handler(self) -> bool:
         """Return whether the calling code runs for one of this pump's handlers."""
 
+    def fetch_failure(self) -> None:
+        """Call `Source.fetch` once even without room, because it will raise an error. A pump that is held and full
+        would otherwise never learn of that error."""
+
     def crowded(self, why: str | None) -> None:
         """Report that waiting deliveries fill a limit of the source, which `why` names. Health then fails, and names
         the key that they wait for. None: there is room again."""
@@ -347,6 +351,8 @@ class NoPump:
 
     def in_handler(self) -> bool:
         return False
+
+    def fetch_failure(self) -> None: ...
 
     def crowded(self, why: str | None) -> None: ...
 

@@ -207,6 +207,7 @@ class SourceMonitor:
         group = self._group
         if group.failure is not None:
             self._consumer.interrupt()  # repeated, because a new `getmany` may have started
+            self._subscription.pump.fetch_failure()
         if group.failure is not None or group.closed:
             return
         if not self._consumer.coordinated and not self._manual:

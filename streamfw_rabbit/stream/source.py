@@ -122,6 +122,7 @@ class StreamSource(Source):
             await work()
         except BrokerError as error:
             self._failure = self._failure or error
+            self._subscription.pump.fetch_failure()
         except Exception as error:
             self._failure = self._failure or BrokerRefused(f"{self._subscription!r}: {error!r}")
             raise

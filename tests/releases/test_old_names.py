@@ -53,6 +53,7 @@ def test_a_pump_that_does_not_know_its_room_always_has_some():
         solo = None
 
     assert Subscription("a", pump=Old()).pump.has_room_after(1000)
+    assert Subscription("a", pump=Old()).pump.fetch_failure() is None
 
 
 def test_positional_arguments_of_a_topic():

@@ -119,6 +119,10 @@ class Control:
         stays_at_source = known or (limiter is not None and limiter.keeps_jobs_at_source)
         return self.waits_for_share or (stays_at_source and not self.has_idle_worker)
 
+    def fetch_failure(self) -> None:
+        self._flow.room.expects_failure = True
+        self._flow.room.wake_fetcher()
+
     def crowded(self, why: str | None) -> None:
         self.source_crowded = why
 

@@ -7,7 +7,7 @@ import pytest
 from streamfw import App, subscriber
 from streamfw_kafka import KafkaBroker
 from streamfw_kafka.protocol.group_consumer import GroupConsumer
-from tests.helpers import eventually
+from tests.helpers import eventually, pumps_of
 from tests.kafka.kafka_apps import QUICK, app_of, fill, filled, numbers, source_of, topic
 
 
@@ -74,6 +74,31 @@ async def test_a_member_whose_session_ends_while_it_takes_over_begins_nothing(ka
     async with first.running():
         await replace_the_slow_member()
     assert handled == [0, 1, 2]
+
+
+async def test_a_member_without_room_joins_again_after_a_failed_take_over(kafka, monkeypatch):
+    name = await filled(kafka, 9, partitions=1)
+    read = GroupConsumer.committed_offsets
+    joined = asyncio.Event()
+    handled = set()
+
+    async def fail_once(*arguments, **options):
+        monkeypatch.setattr(GroupConsumer, "committed_offsets", read)
+        raise TimeoutError
+
+    @subscriber(name, prefetch=4)
+    async def handle(number: int) -> None:
+        await joined.wait()
+        handled.add(number)
+
+    async with app_of(kafka, handle, rebalance_drain=0.1).running() as app:
+        await eventually(lambda: pumps_of(app)[0].in_flight == 4)
+        monkeypatch.setattr(GroupConsumer, "committed_offsets", fail_once)
+        first = source_of(app).group
+        first.consumer._coordinator.request_rejoin()
+        await eventually(lambda: source_of(app).group is not first)
+        joined.set()
+        await eventually(lambda: len(handled) == 9)
 
 
 async def test_a_transaction_whose_partition_has_moved_frees_its_worker(kafka):

@@ -12,7 +12,8 @@ import pytest
 from streamfw import App, Backoff, Batch, Retry, subscriber
 from streamfw_rabbit import MemoryOffsets, RabbitBroker, RabbitQueue, Stream
 from streamfw_rabbit.consume.consumer import Consumer
-from tests.helpers import eventually, pumps_of
+from streamfw_rabbit.errors import AccessRefused
+from tests.helpers import PATIENCE, eventually, pumps_of
 from tests.rabbit.rabbit_broker_kit import new_name, raw
 from tests.rabbit.rabbit_kit import TransportName
 from tests.services.proxy import Proxy
@@ -224,6 +225,27 @@ async def test_a_process_that_starts_while_the_prefetch_grows_takes_the_larger_o
             await later.enter_async_context(new.running())
         await eventually(lambda: len(handled) == 300)
     assert handled == list(range(300))
+
+
+async def test_a_reader_of_a_stream_without_room_ends_when_its_permission_is_gone(rabbit):
+    name = new_name()
+    begun = asyncio.Event()
+
+    @subscriber(Stream(name, offset="first", store=MemoryOffsets()), prefetch=1)
+    async def handle(number: int) -> None:
+        begun.set()
+        await asyncio.Event().wait()
+
+    async def serve():
+        async with App(handle, broker=RabbitBroker(rabbit.url), drain_timeout=1).running() as app:
+            await app.publish_many(name, range(9))
+            await begun.wait()
+            await asyncio.to_thread(rabbit.permit, "", "", "")
+            await asyncio.to_thread(rabbit.close_connections)
+            await asyncio.sleep(PATIENCE)
+
+    with pytest.raises(AccessRefused, match="403"):
+        await serve()
 
 
 # The server answers the deletion of a stream at once, and tells the channels only when the files are gone. Until then

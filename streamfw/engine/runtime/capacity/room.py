@@ -58,6 +58,7 @@ class Room:
         self.in_flight = 0
         self.free = Signal()
         self.blocks: set[Block] = set()
+        self.expects_failure = False  # see `PumpControl.fetch_failure`
         self.on_crowded: Callable[[], None] | None = None
         self._warned_at = -math.inf
 
@@ -93,6 +94,8 @@ class Room:
         """
         if self.blocks:
             return 0
+        if self.expects_failure:
+            return 1
         if self._turns.is_owed and self.in_flight < self._plan.held and self.prefetch.room(0, self.in_flight) > 0:
             return 1  # Due retries fill the prefetch, and would keep the backlog out for as long as they fail.
         plan, lanes = self._plan, self._lanes

@@ -48,6 +48,7 @@ class Fetcher:
                 continue
             if surplus.released_lanes:
                 surplus.forget_lanes()
+            room.expects_failure = False
             try:
                 batch = await fetch(wanted, prefetch.bytes_left(room.in_flight))
             except BrokerError as error:
@@ -56,6 +57,7 @@ class Fetcher:
                 if not error.transient:
                     raise
                 await self._reopener.reopen(error)
+                room.expects_failure = False
                 continue
             if life.stopping:
                 return  # Closing the source releases the fetched messages.
