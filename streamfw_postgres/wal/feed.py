@@ -62,7 +62,8 @@ class WalDelivery(Delivery, gc=False, kw_only=True):
 class Feed:
     """The changes of one reader for one subscription. They go into `queue`, which all readers of the subscription
     share, and `wake` sets `arrived`. `decoder`: the handler's, if it takes rows. `max_body`: the broker's. `valid`:
-    until when the changes of each shard are surely ours, and what to call later."""
+    until when the changes of each shard are surely ours, and what to call later. `holding`: the shards that keep the
+    subscriber from beginning handlers."""
 
     def __init__(
         self,
@@ -73,6 +74,7 @@ class Feed:
         queue: deque[WalDelivery],
         arrived: asyncio.Event,
         valid: dict[int, tuple[float, Callable[[], None]]],
+        holding: set[int],
     ) -> None:
         self._subscription, self._shard, self._decoder, self._max_body = subscription, shard, decoder, max_body
         self._queue, self._arrived, self._valid = queue, arrived, valid
@@ -83,8 +85,7 @@ class Feed:
         """What workers have taken and not settled, by number."""
         self.following = False
         """Whether other processes handle these changes."""
-        self.is_held = False
-        """Whether it keeps the subscriber from beginning handlers."""
+        self._holding = holding
         # A handler that takes the new row gets no change without one.
         takes_all = decoder is None or decoder.takes_change
         self.operations: frozenset[Operation] = frozenset(
@@ -172,9 +173,30 @@ class Feed:
             delivery.lost = True
         if self.open or self.is_held:
             self.open.clear()
-            self.is_held = False
-            self._subscription.pump.hold()
-            self._subscription.pump.release(drop=_is_lost)
+            self._end_hold()
+
+    @property
+    def is_held(self) -> bool:
+        """Whether this shard keeps the subscriber from beginning handlers."""
+        return self._shard in self._holding
+
+    def _hold(self) -> None:
+        self._holding.add(self._shard)
+        self._subscription.pump.hold()
+
+    def _end_hold(self) -> None:
+        """Drop lost changes, and go on unless another shard holds the pump. The pump itself knows only one hold."""
+        pump = self._subscription.pump
+        self._holding.discard(self._shard)
+        pump.hold()  # otherwise `release` would not look at its queue
+        pump.release(drop=_is_lost)
+        if self._holding:
+            pump.hold()
+
+    def fail(self) -> None:
+        """Note that the reader has ended with an error, so that nothing will end this shard's hold."""
+        if self.is_held:
+            self._subscription.pump.fetch_failure()
 
     @property
     def needs_the_slot(self) -> bool:
@@ -183,15 +205,13 @@ class Feed:
 
     def suspend(self) -> None:
         """Run no handler until `resume` or `lose`, because another process may take the slot."""
-        self.is_held = True
-        self._subscription.pump.hold()
+        self._hold()
         self._subscription.pump.cancel_ordered(lambda change: self._is_ours(change, 0, math.inf))
 
     def resume(self) -> None:
         """Continue after `suspend`."""
         if self.is_held:
-            self.is_held = False
-            self._subscription.pump.release()
+            self._end_hold()
 
     async def wait_for_lost(self, seconds: float) -> None:
         """After `lose`, wait at most so long until its ordered handlers have ended."""
@@ -200,8 +220,7 @@ class Feed:
     async def rest(self, seconds: float) -> bool:
         """Begin no handler until `lose`, and wait until the running ones are settled, at most so long. Return whether
         they are."""
-        self.is_held = True
-        self._subscription.pump.hold()
+        self._hold()
         return await self._subscription.pump.quiesce(seconds)
 
     async def finish(self, end: float, seconds: float) -> None:

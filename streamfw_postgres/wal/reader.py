@@ -312,11 +312,10 @@ class LogReader:
 
     def _tell(self, error: BrokerError | None) -> None:
         self.error = error
-        is_final = error is not None and not error.transient
         for feed in self.changes.feeds.values():
-            if is_final and feed.is_held:
-                feed.lose()  # only a fetch raises the error, and a full pump does not fetch
             feed.wake()
+            if error is not None and not error.transient:
+                feed.fail()
 
     async def _is_free(self) -> bool:
         """Return whether this process may read the slot, and no other one does. If one does, or has done so, our

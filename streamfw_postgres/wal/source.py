@@ -85,7 +85,8 @@ class WalSource(Source, Followable):
         self._wal = cast(LogSource, subscription.source)
         self._queue: deque[WalDelivery] = deque()
         self._arrived = asyncio.Event()
-        shared = self._queue, self._arrived, dict[int, tuple[float, Callable[[], None]]]()
+        self._holding: set[int] = set()  # see `Feed`
+        shared = self._queue, self._arrived, dict[int, tuple[float, Callable[[], None]]](), self._holding
         self.feeds = [Feed(subscription, shard, decoder, max_body, *shared) for shard, _ in enumerate(self.readers)]
         self._stopped = self._closed = False
         self._crossing: list[WalDelivery] = []  # fetched changes that are in the order of other keys too
@@ -98,14 +99,14 @@ class WalSource(Source, Followable):
 
     async def fetch(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
         """See `Source.fetch`."""
+        if self._holding and not self._stopped:
+            self._raise_lasting_error()  # otherwise the changes that have arrived come first
         while self._stopped or self._is_early or not (taken := self._take(min(limit, self._due or limit), max_bytes)):
             if self._closed:
                 raise BrokerClosed(f"the source of {self.subscription!r} was closed")
             if self._stopped:
                 return ()
-            for reader in self.readers:
-                if reader.error is not None and not reader.error.transient:
-                    raise reader.error
+            self._raise_lasting_error()
             if self._queue and self._is_early:
                 waiting = len(self._queue)
                 await asyncio.sleep(_HEAD_START)
@@ -116,6 +117,11 @@ class WalSource(Source, Followable):
         self._busy_since = self._busy_since or time.monotonic()
         self._due = max(0, self._due - len(taken))
         return taken
+
+    def _raise_lasting_error(self) -> None:
+        for reader in self.readers:
+            if reader.error is not None and not reader.error.transient:
+                raise reader.error
 
     @property
     def _is_early(self) -> bool:

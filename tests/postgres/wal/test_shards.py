@@ -15,7 +15,7 @@ from streamfw_postgres import Change, Wal
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.wal.reader import _READER
 from streamfw_postgres.wal.shards import _MEMBERS
-from tests.helpers import eventually
+from tests.helpers import eventually, pumps_of
 from tests.services.postgres import Postgres
 
 from .kit import Order, app_of
@@ -204,3 +204,25 @@ async def test_existing_rows_of_all_shards(server: Postgres, sql: asyncpg.Connec
         await eventually(lambda: len(copy) == 3000, 30)
         await eventually(lambda: sum(item == "new" for item in copy.values()) == 3000 // 7)
     assert operations.count("snapshot") <= 3000
+
+
+@pytest.mark.parametrize("step", ["resume", "lose"])
+async def test_a_suspended_shard_begins_nothing_when_another_one_goes_on(server, sql, step):
+    begun = []
+
+    @subscriber(Wal("orders", shards=2), ordered_by="key")
+    async def handle(order: Order) -> None:
+        begun.append(order.id)
+
+    async with app_of(server, handle).running() as app:
+        await eventually(lambda: _shards(app) == 2)
+        first, second = pumps_of(app)[0].source.feeds
+        first.suspend()
+        second.suspend()
+        getattr(first, step)()
+        await sql.execute("insert into orders select n, 'tea' from generate_series(1, 20) n")
+        await eventually(lambda: begun or first.open or second.open)
+        await asyncio.sleep(0.1)
+        assert not begun
+        second.resume()
+        await eventually(lambda: len(begun) == 20)
