@@ -224,7 +224,8 @@ class Service:
             roles += ["leased_until"] * (case.source == "lease")
             return QueueTable("job", id="id", name=name, form=case.source, **{role: role for role in roles})
         if case.source == "wal":
-            return Wal(name)
+            # A held change fails until a later step. By default, health would turn red if that takes over 30 s.
+            return Wal(name, max_stall=36_000)
         if case.source == "stream":
             return Stream(name, store=PostgresOffsets(self.site.direct["db"].dsn, schema="offsets", timeout=60))
         if case.on_postgres and case.change != "move":
