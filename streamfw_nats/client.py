@@ -92,7 +92,7 @@ class Client:
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self.settings.connect_timeout):
-                    while len(errors) < len(set(self._hosts)):
+                    while self._wire is before and len(errors) < len(set(self._hosts)):
                         self._hosts.rotate(-1)
                         if _has_refused(self._hosts[0], errors):
                             continue
@@ -101,10 +101,11 @@ class Client:
                         done, _ = await asyncio.wait(running, timeout=_STAGGER, return_when=asyncio.FIRST_COMPLETED)
                         for task in done:
                             task.result()
-                        if self._wire is not None and self._wire is not before:  # even if it has broken at once
-                            return self._wire
         finally:
             await to_its_end(attempts.close())
+        # An attempt may succeed until it has ended. Its connection counts even if it has broken at once.
+        if self._wire is not None and self._wire is not before:
+            return self._wire
         for error in errors.values():
             if not error.transient:
                 raise error

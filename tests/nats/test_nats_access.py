@@ -3,6 +3,7 @@
 import asyncio
 import re
 import traceback
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -144,6 +145,26 @@ async def test_a_refused_login_is_reported_and_not_repeated_while_another_server
     monkeypatch.setattr(client, "_STAGGER", 0.01)
     await assert_refused(broker_of("nats://127.0.0.1:1,127.0.0.1:2"), "refuses the login")
     assert len(logins) == 2
+
+
+async def test_a_login_that_works_just_after_a_slow_refusal_counts(own_nats, monkeypatch):
+    log_in = Wire.connect
+    logins = []
+    has_worked = asyncio.Event()
+
+    async def connect(wire, **options):
+        logins.append(wire)
+        if len(logins) == 1:
+            await has_worked.wait()
+            raise BrokerRefused("it refuses the login")
+        await log_in(wire, **options)
+        has_worked.set()
+        with suppress(asyncio.CancelledError):  # it returns while the attempts are being ended
+            await asyncio.Event().wait()
+
+    monkeypatch.setattr(Wire, "connect", connect)
+    async with broker_of(own_nats.url).connect() as connection:
+        assert connection.locked_out() is None
 
 
 async def test_a_connection_that_never_began_is_closed_without_hiding_a_failed_assertion(monkeypatch):
