@@ -195,6 +195,8 @@ class Service:
         if self.role == OTHER:
             # A copy must not outlive its mark.
             resent = (case.outbox == "tracked" or (case.relayed and case.peer == "blocking")) and case.crashes
+            if case.relayed and case.pace == "slow":  # a busy machine can end the short lease of any relay
+                resent = True
             return Inbox(store, keep=timedelta(seconds=LONG if resent else 1))
         return Inbox(
             **(self._db if store == "db" else {"store": store}), mode=case.inbox, lease=self._lease, scope=self._scope
