@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from streamfw import App, subscriber
-from tests.helpers import eventually_blocking
+from tests.helpers import PATIENCE, eventually_blocking
 
 from .blocks import ROOT, Page
 from .test_docs import empty_directory  # noqa: F401
@@ -64,7 +64,7 @@ def test_the_steps_for_billing_store_a_sale(tmp_path, own_redis):
     publish = re.search("streamfw publish .*", text)[0]
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
 
-    with closing(sqlite3.connect(tmp_path / "shop.db")) as db:
+    with closing(sqlite3.connect(tmp_path / "shop.db", timeout=PATIENCE)) as db:
 
         class Reader(Walk):
             def look(self):
