@@ -46,12 +46,17 @@ process which handled the message was killed, was suspended or lost a lease at a
 
 - A kill of RabbitMQ 3.10.8 can leave a new retry queue without a leader, until you
   [delete it](../../brokers/rabbitmq-operation.md#temporary-deleted-and-broken-queues). Its retries wait in the
-  process meanwhile. The recorded failure of `rabbit-cuts` predates that.
+  process meanwhile.
 - On a busy machine, recovery on RabbitMQ can take 18 s, where `rabbit-cuts` allows 5 s. So that suite runs alone.
 - A restart of NATS before 2.9.16 can
   [lose a new group's messages](../../brokers/nats-operation.md#servers-before-2916). The suite avoids that case.
 - A [cluster](../../brokers/nats-operation.md#clusters) of NATS 2.9.10 can stall after a node is killed, or stop
   counting messages that a group has not handled. The cause is unknown. Use NATS 2.15.
+- A start that reads the write-ahead log hung once after it was cancelled, on the lowest allowed versions of our
+  dependencies. The cause is unknown.
+- Three random services failed beside six other suites, and passed at the next try. None lost a message. On NATS,
+  health stayed red after a refused login, which is mended. Two others repeated messages, probably because the overload
+  ended their leases of 3 s. Before that, a fault in the test itself made `combinations-3` start over.
 
 {failures}
 """
