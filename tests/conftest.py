@@ -110,7 +110,9 @@ def parses_source() -> Iterator[None]:
 def services_directory(request: pytest.FixtureRequest) -> Path:
     """The directory of this run's servers, the same for all its workers."""
     worker: Mapping[str, str] = getattr(request.config, "workerinput", {})
-    return services.run_directory(f"run-{worker.get('testrunuid', os.getpid())}")
+    run = worker.get("testrunuid", str(os.getpid()))
+    # It is short, because a Postgres whose socket's path is too long gets another socket at each start.
+    return services.run_directory(f"run-{run[:8]}")
 
 
 @pytest.fixture(scope="session")
