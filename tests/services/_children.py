@@ -1,11 +1,13 @@
-"""The server processes that this process has started."""
+"""The server processes that this process has started, and the end of any server process."""
 
 from __future__ import annotations
 
 import subprocess
 from typing import Any
 
-__all__ = ["ServerProcess", "running_children"]
+import psutil
+
+__all__ = ["ServerProcess", "has_ended", "running_children"]
 
 _children: dict[int, ServerProcess] = {}
 
@@ -26,3 +28,11 @@ def running_children() -> set[int]:
     for pid in [pid for pid, child in _children.items() if child.poll() is not None]:
         del _children[pid]
     return set(_children)
+
+
+def has_ended(process: psutil.Process) -> bool:
+    """Return whether its files and ports are free. It is a zombie earlier, as soon as its main thread has ended."""
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE and process.num_threads() <= 1
+    except psutil.NoSuchProcess:
+        return True

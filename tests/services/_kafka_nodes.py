@@ -18,7 +18,7 @@ import psutil  # type: ignore[import-untyped, unused-ignore]
 
 from streamfw_postgres.embedded.steps import Steps
 
-from ._children import ServerProcess, running_children
+from ._children import ServerProcess, has_ended, running_children
 from ._kafka_java import Java, KafkaServerError
 
 __all__ = [
@@ -221,8 +221,8 @@ class Node:
             process = psutil.Process(int((self.home / "pid").read_text()))
             if process.pid in children:
                 return process
-            if process.status() == psutil.STATUS_ZOMBIE:  # with threads that live it still holds files and ports
-                return process if process.num_threads() > 1 else None
+            if process.status() == psutil.STATUS_ZOMBIE:
+                return None if has_ended(process) else process
             return process if str(self.settings) in process.cmdline() else None  # else the number is another's now
         except (OSError, ValueError, psutil.Error):
             return None

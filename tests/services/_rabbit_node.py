@@ -26,7 +26,7 @@ import psutil  # type: ignore[import-untyped, unused-ignore]
 from streamfw_postgres.embedded.steps import Steps
 
 from ._certificates import make_certificates
-from ._children import ServerProcess, running_children
+from ._children import ServerProcess, has_ended, running_children
 from ._homes import free_port, is_free, remembered
 from ._rabbit_control import SCRIPT, SOCKET, RabbitServerError, evaluate
 from ._rabbit_root import command, programs, search_path
@@ -239,20 +239,22 @@ class Node:
 
     def stopping(self) -> Steps:
         """Shut it down, as `rabbitmqctl stop` does; if that fails by SIGTERM, and by SIGKILL after 20 s."""
+        process = self.process()
         try:
             evaluate(self.home, "spawn(fun() -> rabbit:stop_and_halt() end)", timeout=2.0)
         except (OSError, RabbitServerError):
             self.signal(signal.SIGTERM)
         end = time.monotonic() + _STOP
-        while self.process() is not None:
+        while process is not None and not has_ended(process):
             if time.monotonic() > end:
                 self.signal(signal.SIGKILL)
             yield 0.02
 
     def killing(self) -> Steps:
         """End the server (SIGKILL), as a power cut would, but for what the kernel had written."""
+        process = self.process()
         self.signal(signal.SIGKILL)
-        while self.process() is not None:
+        while process is not None and not has_ended(process):
             yield 0.005
 
     def freezing(self) -> Steps:

@@ -29,7 +29,7 @@ import pymysql
 from streamfw_postgres.embedded.steps import Steps, run
 
 from ._certificates import make_certificates
-from ._children import ServerProcess
+from ._children import ServerProcess, has_ended
 from ._command import run_with
 from ._homes import Service, fail, free_port, register, remembered, run_directory, running
 
@@ -194,9 +194,8 @@ class _Service(Service):
     def _end(self, number: int = signal.SIGKILL) -> Steps:
         if (process := self.process()) is not None:
             process.send_signal(number)
-            with suppress(psutil.NoSuchProcess):
-                while process.status() != psutil.STATUS_ZOMBIE or process.num_threads() > 1:
-                    yield 0.01
+            while not has_ended(process):
+                yield 0.01
         if self._child is not None:
             self._child.wait()
 

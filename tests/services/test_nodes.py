@@ -1,4 +1,4 @@
-"""A shared node outlives the worker that has started it, if another one uses it for longer."""
+"""A shared node outlives the worker that has started it, and has ended only when its last thread has."""
 
 import subprocess
 import sys
@@ -6,6 +6,10 @@ from pathlib import Path
 
 import psutil
 import pytest
+
+from streamfw_postgres.embedded.steps import run
+from tests.helpers import eventually_blocking
+from tests.services._rabbit_node import Node
 
 STARTER = """
 import sys
@@ -30,3 +34,27 @@ def test_its_starter_ends_without_a_warning(tmp_path):
     for node in nodes:
         node.kill()
     assert (done.returncode, done.stderr, len(nodes)) == (0, "", 2)
+
+
+ENDS_THREAD_BY_THREAD = """
+import ctypes, os, threading
+
+os.read(0, 1)
+threading.Thread(target=lambda: (os.read(0, 1), os._exit(0))).start()
+ctypes.CDLL(None).pthread_exit(None)
+"""
+
+
+@pytest.mark.parametrize("ending", [Node.killing, Node.stopping])
+def test_the_end_of_a_node_waits_for_its_last_thread(tmp_path, monkeypatch, ending):
+    monkeypatch.setattr(Node, "signal", lambda *_: None)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    with subprocess.Popen([sys.executable, "-c", ENDS_THREAD_BY_THREAD], stdin=subprocess.PIPE, bufsize=0) as server:
+        (tmp_path / "pid").write_text(str(server.pid))
+        steps = ending(Node(tmp_path))
+        next(steps)
+        server.stdin.write(b".")
+        eventually_blocking(lambda: psutil.Process(server.pid).status() == psutil.STATUS_ZOMBIE, deadline=60)
+        assert next(steps, None) is not None
+        server.stdin.close()
+        run(steps)
