@@ -38,6 +38,7 @@ ABOUT = (
     "that loop's inbox.\n\n"
     "The loop by hand is faster because streamfw keeps more indexes, for the order by key and the expiry of marks. "
     "streamfw also checks in each transaction that it still has the message, and that the handler has not committed. "
+    "Its Python code makes more calls too. "
     "`python -m benchmarks.costs path Postgres` counts the statements, round trips and index entries."
 )
 
