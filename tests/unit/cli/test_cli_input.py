@@ -51,7 +51,7 @@ def test_one_message_for_each_line(url, monkeypatch, encoding, end, chunk):
         (b"1 2", "is not one JSON value"),
         (b'"\xe9"', "is not UTF-8"),
         (gzip.compress(b"1", mtime=0), "is not UTF-8"),
-        (b"[" * 100_000, "is nested too deeply"),
+        (b"[" * 2_000_000, "is nested too deeply"),  # since Python 3.14, the size of the stack is the limit
         (b"1" * (17 << 20), "is longer than 16,777,216 bytes"),
     ],
     ids=range(7),

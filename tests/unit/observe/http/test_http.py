@@ -47,7 +47,8 @@ def get(url: str) -> tuple[int, str]:
         with urllib.request.urlopen(url, timeout=20) as answer:
             return answer.status, answer.read().decode()
     except urllib.error.HTTPError as error:
-        return error.code, error.read().decode()
+        with error:
+            return error.code, error.read().decode()
 
 
 def post(url: str, token: str = TOKEN) -> tuple[int, Any]:
@@ -56,7 +57,8 @@ def post(url: str, token: str = TOKEN) -> tuple[int, Any]:
         with urllib.request.urlopen(request, timeout=20) as answer:
             return answer.status, json.loads(answer.read())
     except urllib.error.HTTPError as error:
-        return error.code, json.loads(error.read())
+        with error:
+            return error.code, json.loads(error.read())
 
 
 def test_one_process(start: Start) -> None:
