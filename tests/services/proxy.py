@@ -118,7 +118,9 @@ class Proxy:
         if self._directory is None:
             self._directory = tempfile.TemporaryDirectory(prefix="streamfw-proxy-")
             self.host = self._directory.name
-        self._server = await asyncio.start_unix_server(self._serve, _socket_name(self.host, self._unix_port))
+        # With a full backlog, a Unix socket refuses a client instead of letting it wait.
+        name = _socket_name(self.host, self._unix_port)
+        self._server = await asyncio.start_unix_server(self._serve, name, backlog=socket.SOMAXCONN)
 
     async def refuse(self) -> None:
         """Refuse new connections, as a server that is down does; those that are open stay."""
