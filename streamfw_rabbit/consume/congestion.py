@@ -79,7 +79,8 @@ class Congestion:
         self.wider = 0
 
     def watch(self, held: UnsettledDeliveries, owner: Supervisor) -> None:
-        """Watch these deliveries until all are settled."""
+        """Watch these deliveries until all are settled, and until the consumer no longer waits for a free worker.
+        Without deliveries, no acknowledgement would end that wait."""
         self.watching = True
         tasks = owner.child()  # the last watch, which has the same name, may still be ending
         self._task = tasks.repeat("watching the prefetch", partial(self._watch, held))
@@ -110,7 +111,7 @@ class Congestion:
                     await self._ask_for_room(held, most)
             except BrokerError as error:
                 log.debug("%s: %s", self._plan.where, error)
-            if not held.open:
+            if not held.open and not held.consumer.occupied:
                 self.watching = False
                 return DONE
             arrived.append(held.last_tag())

@@ -16,6 +16,8 @@ from streamfw.message import ERROR, ERROR_TYPE
 from streamfw.outcome import ACK
 from streamfw_rabbit import RabbitBroker, RabbitQueue
 from streamfw_rabbit.connection import RabbitConnection
+from streamfw_rabbit.consume.congestion import Congestion
+from streamfw_rabbit.consume.consumer import Window
 from streamfw_rabbit.consume.delivery import returns_of
 from streamfw_rabbit.consume.notebook import Note, Notebook
 from streamfw_rabbit.consume.recovery import name_of
@@ -269,3 +271,29 @@ async def test_messages_go_back_only_for_another_consumer(rabbit: Rabbit, monkey
         await apps.enter_async_context(new_app().running())
         await eventually(lambda: len(returns) == 206)
     assert {returns[number] for number in range(201, 206)} in ({1}, {2}), "once; from 4.3 on it is not counted"
+
+
+async def test_a_consumer_goes_on_if_it_was_done_before_it_could_give_back(rabbit, monkeypatch):
+    name = new_name()
+    asked = asyncio.Event()
+    handled = []
+
+    @subscriber(name)
+    async def handle(number: int) -> None:
+        await asked.wait()
+        handled.append(number)
+
+    async def late_answer(congestion):
+        asked.set()
+        await eventually(lambda: len(handled) == 3 and not pumps_of(app)[0].source.gauges()["open"])
+        return 0, 2  # nothing is ready, and there is another consumer
+
+    monkeypatch.setattr(Congestion, "_queue_now", late_answer)
+    monkeypatch.setattr(Window, "begin", lambda window: setattr(window, "size", 3))
+    async with app_of(rabbit, handle).running() as app:
+        for number in range(3):
+            await app.publish(name, number)
+        await eventually(lambda: prefetch_of(app) == 1)
+        for number in range(3, 7):
+            await app.publish(name, number)
+        await eventually(lambda: len(handled) == 7)
