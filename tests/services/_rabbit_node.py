@@ -18,6 +18,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -247,7 +248,8 @@ class Node:
         end = time.monotonic() + _STOP
         while process is not None and not has_ended(process):
             if time.monotonic() > end:
-                self.signal(signal.SIGKILL)
+                with suppress(psutil.NoSuchProcess):
+                    process.kill()
             yield 0.02
 
     def killing(self) -> Steps:
