@@ -257,19 +257,23 @@ class Consumer:
             return
         window = self._window
         wanted = window.wanted(empty, settled, asyncio.get_running_loop().time())
-        if wanted != window.size or (self._prefetch < wanted and self._prefetch < wanted - self._older()):
+        if wanted != window.size or self._leaves_room(wanted):
             self._start(self._resize(wanted))
 
     def make_room(self, waiting: int) -> None:
-        """Raise the prefetch if it is used up, and messages that wait in this process keep others out."""
+        """Raise the prefetch if it is used up, and keeps messages from free workers."""
         wanted = self._window.beside(waiting)
         if self.busy:
             return
         if self.paused:
             self._window.size = wanted
             self.resume()
-        elif wanted > self._window.size and self._is_full():
+        elif (wanted > self._window.size or self._leaves_room(wanted)) and self._is_full():
             self._start(self._resize(wanted))
+
+    def _leaves_room(self, wanted: int) -> bool:
+        """Return whether this consumer began beside older deliveries, whose places have become free since."""
+        return self._prefetch < wanted and self._prefetch < wanted - self._older()
 
     def _is_full(self) -> bool:
         return self._untold(self._before + 1, self._last()) >= self._prefetch

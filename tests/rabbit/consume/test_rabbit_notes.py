@@ -6,6 +6,7 @@ import asyncio
 import time
 from contextlib import AsyncExitStack
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -289,6 +290,7 @@ async def test_a_consumer_goes_on_if_it_was_done_before_it_could_give_back(rabbi
         return 0, 2  # nothing is ready, and there is another consumer
 
     monkeypatch.setattr(Congestion, "_queue_now", late_answer)
+    monkeypatch.setattr(Congestion, "is_passed_over", AsyncMock(return_value=False))  # it would ask too
     monkeypatch.setattr(Window, "begin", lambda window: setattr(window, "size", 3))
     async with app_of(rabbit, handle).running() as app:
         for number in range(3):
@@ -297,3 +299,26 @@ async def test_a_consumer_goes_on_if_it_was_done_before_it_could_give_back(rabbi
         for number in range(3, 7):
             await app.publish(name, number)
         await eventually(lambda: len(handled) == 7)
+
+
+async def test_a_consumer_that_went_on_for_one_free_worker_also_serves_the_next_ones(rabbit):
+    name = new_name()
+    gates = []
+
+    @subscriber(name, workers=4)
+    async def handle(number: int) -> None:
+        gates.append(asyncio.Event())
+        await gates[-1].wait()
+
+    async with app_of(rabbit, handle).running() as app:
+        for number in range(8):
+            await app.publish(name, number)
+        await eventually(lambda: len(gates) == 4)
+        consumer = pumps_of(app)[0].source._held.consumer
+        consumer.shrink(lambda: asyncio.sleep(0))
+        await eventually(lambda: consumer.paused)
+        gates[0].set()
+        await eventually(lambda: len(gates) == 5 and not consumer.busy)
+        for gate in gates[1:4]:
+            gate.set()
+        await eventually(lambda: len(gates) == 8)
