@@ -54,9 +54,10 @@ process which handled the message was killed, was suspended or lost a lease at a
   counting messages that a group has not handled. The cause is unknown. Use NATS 2.15.
 - A start that reads the write-ahead log hung once after it was cancelled, on the lowest allowed versions of our
   dependencies. The cause is unknown.
-- Three random services failed beside six other suites, and passed at the next try. None lost a message. On NATS,
-  health stayed red after a refused login, which is mended. Two others repeated messages, probably because the overload
-  ended their leases of 3 s. Before that, a fault in the test itself made `combinations-3` start over.
+- On an overloaded machine, random services on MySQL and NATS each lost a lease of 3 s in an outage of 1.9 s, and
+  repeated their messages. The overload is the likely cause, but that is not proved.
+- A `Wal` with shards and a `Limit`, but without an order, can exceed that limit after an outage. When one shard has
+  reconnected, a change of another shard that was still in middleware reaches its handler.
 
 {failures}
 """
