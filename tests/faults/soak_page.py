@@ -230,7 +230,7 @@ def _failures(suites: dict[str, Record]) -> str:
             error = failure["error"].replace("`", "'")
             lines.append(f"- `{name}`, round {failure['round']}: `{error}`")
     if not lines:
-        return "No round of this run has failed."
+        return "No round has failed in the last run of its suite."
     return "These rounds of this run have failed:\n\n" + "\n".join(dict.fromkeys(lines))
 
 

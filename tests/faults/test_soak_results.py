@@ -86,7 +86,7 @@ def test_an_interrupted_run_is_partial_and_is_resumed(fake):
     fake.failing = {("redis", 1001): error}
     text = fake.page(code=130)
     assert "**This is a partial run:** 2 of 5 rounds have passed." in text
-    assert "No round of this run has failed." in text
+    assert "No round has failed in the last run of its suite." in text
 
     text = fake.page(commit="docs", machine="big")
     assert fake.ran == [("redis", 1001), ("redis", 1002), ("redis", 1003)]
