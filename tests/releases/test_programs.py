@@ -95,13 +95,15 @@ import pathlib, pytest
 from tests.newcomer.test_docs import empty_directory, test_the_blocks_of_a_page_run as _run
 
 PAGES = sorted(pathlib.Path({str(release.folder)!r}).glob("docs/**/*.md"))
+PAGES.sort(key=lambda page: page.name == "sentry.md")  # last, because Sentry patches libraries for good
 
 # The files of the tutorial change from step to step.
 @pytest.mark.parametrize("page", [page for page in PAGES if page.name != "tutorial.md"], ids=str)
 async def test_page(page, empty_directory):
     await _run(page, empty_directory)
 """)
-    assert " passed" in release.now("-m", "pytest", "-q", "--tb=short", "-o", "asyncio_mode=auto", cwd=tmp_path)
+    output = release.now("-m", "pytest", "-q", "--tb=short", "-o", "asyncio_mode=auto", cwd=tmp_path, SENTRY_DSN="")
+    assert " passed" in output
 
 
 @since(OLDEST, default=OLDEST)  # the oldest release has the oldest contracts
