@@ -34,7 +34,8 @@ def dashboard(
         list[str] | None,
         typer.Option(
             metavar="[HOST:]PORT",
-            help="The --http address of an app without a database; may be repeated (default: the setting http).",
+            help="The --http address of a capture, or of an app without a database; may be repeated "
+            "(default: the setting http).",
         ),
     ] = None,
     remote: Annotated[
