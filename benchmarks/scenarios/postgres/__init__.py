@@ -83,8 +83,8 @@ def section(run: Run) -> str:
     """Return the tables, and the comparison of the two forms."""
     locks, leases = run.case(LOCK), run.case(LEASE)
     forms = (
-        f"Row locks have {ratio(locks.speeds, leases.speeds)} times the speed of leases here. They cost the server "
-        f"{figure(locks.server_us)} µs per message, and leases {figure(leases.server_us)}. Which form is faster "
-        "depends on whether the server or the client is the limit."
+        f"Compared within each round, row locks have {ratio(locks.speeds, leases.speeds)} times the speed of leases. "
+        f"They cost the server {figure(locks.server_us)} µs per message, and leases {figure(leases.server_us)}. "
+        "Which form is faster depends on whether the server or the client is the limit."
     )
     return f"{drains.section(run)}\n{wrapped(forms)}"
