@@ -12,7 +12,8 @@ Theory of operation
     those messages.
 
     The measurement adds up the planned pauses between looks instead of reading a clock. So a process that was suspended
-    for an hour does not count as stalled.
+    for an hour does not count as stalled. Slow looks stretch a pause up to the whole timeout, but a stall always needs
+    three looks that agree.
 
 Because any doubt counts as healthy, these stalls go unnoticed:
 

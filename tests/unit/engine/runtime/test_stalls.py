@@ -68,6 +68,25 @@ async def test_a_stall_takes_its_time_is_logged_once_and_ends_with_the_first_sta
         await eventually(lambda: app.health().ok)
 
 
+@pytest.mark.parametrize("is_backlog", [False, True], ids=["an id again after a failover", "two bursts"])
+async def test_two_looks_are_no_stall_however_far_apart(is_backlog):
+    numbers = count()
+
+    def marks():
+        return [next(numbers) for _ in range(BACKLOG)] if is_backlog else [20]
+
+    async with (app := app_of(quick)).running():
+        pump = pump_of(app, marks)
+        assert await state_after(pump, 2) == "idle"
+        watch = StallWatch(TIMEOUT, lambda: [pump], ())
+
+        await watch.look(TIMEOUT)  # the pause after a slow look
+        assert pump.diagnose().state == "idle"
+
+        await watch.look(TIMEOUT)
+        assert pump.diagnose().state == "stalled"
+
+
 @pytest.mark.parametrize("seconds", [-1, "60", float("nan")])
 def test_a_wrong_timeout_is_refused(seconds):
     with pytest.raises(ExceptionGroup) as refused:
