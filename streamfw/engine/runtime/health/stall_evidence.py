@@ -13,7 +13,6 @@ __all__ = ["Stall"]
 
 logger = logging.getLogger("streamfw")
 BACKLOG: Final = 20  # With this many due messages and no order, every working process would get some.
-_SIGHTINGS: Final = 3  # Two looks can agree by chance, as when a failover gives an old id to a new message.
 
 
 class Stall:
@@ -27,7 +26,6 @@ class Stall:
         self._seen: Hashable = None
         self._marks: frozenset[Hashable] = frozenset()
         self._backlog = False
-        self._sightings = 0
         self.seconds = 0.0
         self._reason: str | None = None
 
@@ -61,13 +59,11 @@ class Stall:
             self.seconds += waited
         else:
             self._marks, self.seconds, self._reason = frozenset(marks), 0.0, None
-            self._sightings = 0
-        self._sightings += 1
         self._backlog = backlog
 
     def judge(self, where: str, timeout: float, reason: str) -> None:
         """Declare a stall if messages have been due for `timeout` seconds, and log the stall once."""
-        if not self._marks or self.seconds < timeout or self._sightings < _SIGHTINGS:
+        if not self._marks or self.seconds < timeout:
             return
         if self._reason is None:
             logger.warning("%s: stalled: %s", where, reason)

@@ -12,8 +12,8 @@ Theory of operation
     those messages.
 
     The measurement adds up the planned pauses between looks instead of reading a clock. So a process that was suspended
-    for an hour does not count as stalled. Slow looks stretch a pause up to the whole timeout, but a stall always needs
-    three looks that agree.
+    for an hour does not count as stalled. Slow looks stretch the pauses, but no pause counts for more than half of the
+    timeout. That is because two looks can agree by chance, as when a failover gives an old id to a new message.
 
 Because any doubt counts as healthy, these stalls go unnoticed:
 
@@ -79,6 +79,7 @@ class StallWatch:
 
         The questions for due messages are asked concurrently, so that a back end can combine them.
         """
+        waited = min(waited, self._timeout / 2)
         looks = [self._look_at_pump(pump, waited) for pump in self._pumps() if not pump.stall.has_moved()]
         looks += [self._look_at_sender(*pair, waited) for pair in self._senders if not pair[1].has_moved()]
         await asyncio.gather(*looks)

@@ -69,7 +69,8 @@ async def test_a_stall_takes_its_time_is_logged_once_and_ends_with_the_first_sta
 
 
 @pytest.mark.parametrize("is_backlog", [False, True], ids=["an id again after a failover", "two bursts"])
-async def test_two_looks_are_no_stall_however_far_apart(is_backlog):
+@pytest.mark.parametrize("earlier_looks", [2, 3])
+async def test_one_long_pause_between_looks_is_no_stall(is_backlog, earlier_looks):
     numbers = count()
 
     def marks():
@@ -77,7 +78,7 @@ async def test_two_looks_are_no_stall_however_far_apart(is_backlog):
 
     async with (app := app_of(quick)).running():
         pump = pump_of(app, marks)
-        assert await state_after(pump, 2) == "idle"
+        assert await state_after(pump, earlier_looks) == "idle"
         watch = StallWatch(TIMEOUT, lambda: [pump], ())
 
         await watch.look(TIMEOUT)  # the pause after a slow look
