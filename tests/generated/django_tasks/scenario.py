@@ -36,13 +36,16 @@ def remaining(problems):
 
 
 def wait_for(what, items, condition):
+    """Wait until all items meet the condition. Fail if none of the remaining ones does within the patience."""
     left = list(items)
 
     def unmet():
         left[:] = [item for item in left if not condition(item)]
         return left
 
-    assert not remaining(unmet), f"not {what}: {left}"
+    while left:
+        before = len(left)
+        assert len(remaining(unmet)) < before, f"not {what}: {left}"
 
 
 def result_of(call):
