@@ -51,11 +51,12 @@ process which handled the message was killed, was suspended or lost a lease at a
 - A restart of NATS before 2.9.16 can
   [lose a new group's messages](../../brokers/nats-operation.md#servers-before-2916). The suite avoids that case.
 - A [cluster](../../brokers/nats-operation.md#clusters) of NATS 2.9.10 can stall after a node is killed, or stop
-  counting messages that a group has not handled. The cause is unknown. Use NATS 2.15.
+  counting messages that a group has not handled. It has also repeated messages outside the time that the suite allows
+  for a killed node. The causes are unknown. Use NATS 2.15.
 - A start that reads the write-ahead log hung once after it was cancelled, on the lowest allowed versions of our
   dependencies. The cause is unknown.
-- On an overloaded machine, random services on MySQL and NATS each lost a lease of 3 s in an outage of 1.9 s, and
-  repeated their messages. The overload is the likely cause, but that is not proved.
+- On an overloaded machine, a random service can lose a lease of 3 s and repeat its messages, which fails its round.
+  This was seen on Postgres, MySQL and NATS. The overload is the likely cause, but that is not proved.
 
 {failures}
 """
@@ -153,9 +154,7 @@ def _origin(suites: dict[str, Record]) -> str:
 
     lines = [f"The run of {date} tested the source of {_commits(original)}."]
     if len(original) < len(runs):
-        lines.append(
-            "Suites that run code which changed later were repeated. [results.json](results.json) has their commits."
-        )
+        lines.append("Some suites were repeated after later changes. [results.json](results.json) has their commits.")
     if not all(map(_is_complete, runs)):
         passed = sum(len(run["rounds"]) for run in runs)
         planned = sum(run["planned"] for run in runs)
@@ -226,7 +225,10 @@ def _failures(suites: dict[str, Record]) -> str:
     for name, run in suites.items():
         for failure in run["failures"]:
             error = failure["error"].replace("`", "'")
-            lines.append(f"- `{name}`, round {failure['round']}: `{error}`")
+            line = f"- `{name}`, round {failure['round']}: `{error}`"
+            if failure["round"] <= len(run["rounds"]):
+                line += ". It passed at a later try, with the same source and seed."
+            lines.append(line)
     if not lines:
         return "No round has failed in the last run of its suite."
     return "These rounds of this run have failed:\n\n" + "\n".join(dict.fromkeys(lines))

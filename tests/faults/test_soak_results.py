@@ -131,10 +131,11 @@ def test_a_failure_ends_only_its_suite_and_a_second_try_does_not_hide_it(fake):
     text = fake.page(code=1)
     assert "| Redis | none | 20 |" in text
     assert failure in text
+    assert "later try" not in text
 
     text = fake.page()
     assert "| SQLite (**failed**) | none | 5 |" in text
-    assert failure in text
+    assert f"{failure}. It passed at a later try" in text
 
 
 @pytest.mark.slow
