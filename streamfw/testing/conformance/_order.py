@@ -58,9 +58,9 @@ class OrderConformance(ConformanceKit):
                             assert holders.setdefault(key, member) is member, f"{key} went to two members at once"
                         taken.extend(chunk)
                         await asyncio.sleep(0.01)  # long enough for the other member to get a wrong message
-                        await member.acknowledge(chunk)
-                        for delivery in chunk:
+                        for delivery in chunk:  # first, because the server frees a key before its answer arrives
                             holders.pop(delivery.key, None)
+                        await member.acknowledge(chunk)
 
                 deadline = time.monotonic() + self.patience
                 while len(taken) < 60 and time.monotonic() < deadline:
