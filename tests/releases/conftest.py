@@ -22,6 +22,7 @@ RELEASES = {
     "d5b3f259": "0.5",
     "d2b1d6aa": "0.6",
     "e040d05c": "0.7",
+    "1a03d5db": "0.8",
 }
 OLDEST = next(iter(RELEASES))
 NEWEST = next(reversed(RELEASES))
