@@ -9,6 +9,8 @@ from typing import Protocol, TypeVar
 
 from streamfw.contracts.store.sql import in_thread
 
+from .orm_waits import with_orm_watch
+
 __all__ = ["HOST", "Host", "in_handler_thread"]
 
 T = TypeVar("T")
@@ -38,5 +40,5 @@ async def in_handler_thread(function: Callable[[], T]) -> T:
     """Like `in_thread`, for a function that must use the same database connections as `def` handlers."""
     host = HOST.get()
     if host is None:
-        return await in_thread(function)
+        return await in_thread(with_orm_watch(function))
     return await host.run(function)

@@ -11,7 +11,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import contextmanager
 from functools import partial
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from streamfw.contracts.supervisor import DONE, Pause, Supervisor
 from streamfw.errors import BrokerRefused
@@ -160,6 +160,11 @@ class StatementWatch:
                 return
 
 
+class _Watched(Protocol):
+    uses: int
+    running: int
+
+
 class SilenceCheck:
     """Finds statements of handlers that run for `timeout` seconds, and calls their probe.
 
@@ -169,19 +174,19 @@ class SilenceCheck:
 
     def __init__(self, timeout: float, owner: Supervisor) -> None:
         self._timeout = timeout
-        self._probes: dict[StatementWatch, Probe] = {}
-        self._seen: dict[StatementWatch, int] = {}
+        self._probes: dict[_Watched, Probe] = {}
+        self._seen: dict[_Watched, int] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = owner.child()
         self._running: set[object] = set()
 
-    def add(self, watch: StatementWatch, probe: Probe) -> None:
+    def add(self, watch: _Watched, probe: Probe) -> None:
         """Check a transaction until `remove`."""
         self._probes[watch] = probe
         if self._timer is None:
             self._tick()
 
-    def remove(self, watch: StatementWatch) -> None:
+    def remove(self, watch: _Watched) -> None:
         """May be called again."""
         self._probes.pop(watch, None)
 
@@ -191,7 +196,7 @@ class SilenceCheck:
             self._probe(watch, uses)
         self._timer = asyncio.get_running_loop().call_later(self._timeout, self._tick) if self._probes else None
 
-    def _probe(self, watch: StatementWatch, uses: int) -> None:
+    def _probe(self, watch: _Watched, uses: int) -> None:
         probe = self._probes[watch]
 
         def still_waits() -> bool:
