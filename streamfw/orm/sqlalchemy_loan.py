@@ -26,6 +26,7 @@ from streamfw.util.contexts import apart
 
 from .base import SESSION, is_lost
 from .sqlalchemy_savepoints import begin_on_sqlite, follow, take_savepoint
+from .sqlalchemy_waits import report_waits_of
 
 if TYPE_CHECKING:  # it needs greenlet
     from sqlalchemy.ext.asyncio import AsyncEngine, async_sessionmaker
@@ -54,16 +55,18 @@ class SessionLoan(Loan):
         self._begun_early: SessionTransaction | None = None  # by `join`, and not yet by the handler
 
     def open(self, engine: Engine | AsyncEngine) -> None:
-        self._connection = connection = self._connection_class(
-            engine if isinstance(engine, Engine) else engine.sync_engine
-        )
+        plain = engine if isinstance(engine, Engine) else engine.sync_engine
+        report_waits_of(plain)
+        self._connection = connection = self._connection_class(plain)
         self._stack.enter_context(connection)
         self._bind: object = connection
         if not self._blocking:
             from sqlalchemy.ext.asyncio import AsyncConnection
 
             self._bind = AsyncConnection(cast("AsyncEngine", engine), connection)
-        self._transaction: Transaction = connection.begin()
+        # A listener of `engine_connect` may have begun a transaction, or rolled one back.
+        self._transaction: Transaction = connection.get_transaction() or connection.begin()
+        connection.rolled_back = False
         self.driver, self._adapter = connection.connection.driver_connection, connection.connection.dbapi_connection
         self._stack.callback(self._discard_if_lost)
         self._on_asyncpg = connection.dialect.driver == "asyncpg"
