@@ -15,7 +15,7 @@ from streamfw.errors import BrokerError, BrokerRefused
 from .errors import failure
 from .session import SqliteDialect, perform
 from .settings import Settings
-from .transaction import SqliteTransaction, Turns
+from .transaction import SqliteTransaction, WriteLock
 from .worker import Files, Worker
 
 __all__ = ["SqliteDatabase"]
@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 class SqliteDatabase(Database):
-    """See `Database`, and `transaction` for the turns. `changed`: see `Worker`."""
+    """See `Database`, and `transaction` for the write lock. `changed`: see `Worker`."""
 
     dialect, log = SqliteDialect(), logging.getLogger("streamfw.sqlite")
 
@@ -36,7 +36,7 @@ class SqliteDatabase(Database):
             self.log.warning("%s, or your own tables may fail, and their rows without a due time come first", old)
         files = Files(settings.path)
         self._reader, self._writer = Worker(settings, files), Worker(settings, files, changed)
-        self.turns = Turns(settings, self._writer)
+        self.write_lock = self.turns = WriteLock(settings, self._writer)
 
     async def read(self, work: Work[T]) -> T:
         """See `Database.read`."""
@@ -44,21 +44,21 @@ class SqliteDatabase(Database):
 
     async def write(self, work: Work[T]) -> T:
         """See `Database.write`."""
-        await self.turns.take()
-        self.turns.leave()  # the thread keeps the order
-        return await self.turns.write(work)
+        await self.write_lock.take()
+        self.write_lock.leave()  # the thread keeps the order
+        return await self.write_lock.write(work)
 
     async def renew(self, work: Work[T], meanwhile: Work[T]) -> T:
         """See `Database.renew`."""
-        while (current := self.turns.current) is not None:
+        while (current := self.write_lock.current) is not None:
             if current.owe(work):
                 return await self.read(meanwhile)
             await current.moved.wait()
-        return await self.turns.write(work)
+        return await self.write_lock.write(work)
 
     async def join(self, work: Work[T]) -> T:
         """See `Database.join`."""
-        own = self.turns.of_caller()
+        own = self.write_lock.of_caller()
         if own is None:
             return await self.write(work)
         own.watch.uses += 1  # so that the rollback of a joined session does not undo it unnoticed
@@ -66,7 +66,7 @@ class SqliteDatabase(Database):
 
     def transaction(self, terms: Terms) -> SqliteTransaction:
         """See `Database.transaction`."""
-        return SqliteTransaction(self.turns, terms)
+        return SqliteTransaction(self.write_lock, terms)
 
     def failure(self, error: BrokerError) -> Failure | None:
         """See `Database.failure`."""

@@ -44,7 +44,7 @@ from .session import is_file, perform
 from .settings import Settings
 from .worker import Worker
 
-__all__ = ["HandlerConnection", "SqliteTransaction", "Transaction", "Turns"]
+__all__ = ["HandlerConnection", "SqliteTransaction", "Transaction", "WriteLock"]
 
 T = TypeVar("T")
 Values: TypeAlias = Sequence[object] | Mapping[str, object]
@@ -62,7 +62,7 @@ _NOT_YOURS: Final = (
 )
 
 
-class Turns:
+class WriteLock:
     """The write lock within one process. `current`: the transaction whose turn it is."""
 
     def __init__(self, settings: Settings, writer: Worker) -> None:
@@ -137,8 +137,8 @@ class Turns:
 class SqliteTransaction:
     """See `OpenTransaction`. `moved` is set when it has begun or ended."""
 
-    def __init__(self, turns: Turns, terms: Terms) -> None:
-        self.turns, self._writer, self._lender = turns, turns.writer, terms.lender
+    def __init__(self, write_lock: WriteLock, terms: Terms) -> None:
+        self.write_lock, self._writer, self._lender = write_lock, write_lock.writer, terms.lender
         self.connection: object = HandlerConnection(self)
         self.loan: Loan | None = None
         self.watch = StatementWatch()
@@ -152,7 +152,7 @@ class SqliteTransaction:
 
     def locks(self, file: str) -> bool:
         """Return whether it has its turn on this file."""
-        return self.turns.current is self and self.turns.file == file
+        return self.write_lock.current is self and self.write_lock.file == file
 
     def owe(self, work: Work[object]) -> bool:
         """Promise to run work before the lock is given up. Return False if this transaction does not have it."""
@@ -166,8 +166,8 @@ class SqliteTransaction:
 
     async def begin(self, first: Work[None] | None) -> None:
         """See `OpenTransaction.begin`."""
-        await self.turns.take(limited=False)
-        self.turns.current = self
+        await self.write_lock.take(limited=False)
+        self.write_lock.current = self
         if self._lender is not None:
             await self._writer.call(lambda: None)  # earlier writes come first, because an ORM may take the lock at once
             self.loan = await self._lender.lend(None)
@@ -184,16 +184,16 @@ class SqliteTransaction:
     def _begin(self, first: Work[None] | None, thread: Aiosqlite | None) -> None:
         driver = self._writer.connection
         if self.loan is not None:
-            lent, path = thread.plain if thread else self.loan.driver, self.turns.settings.path
+            lent, path = thread.plain if thread else self.loan.driver, self.write_lock.settings.path
             if not isinstance(lent, sqlite3.Connection) or not is_file(lent, path):
                 raise BrokerRefused(f"SQLite {path}: the ORM uses another database: give both the same file")
             driver = lent
         self._driver = driver
-        self.turns.lock(driver)
+        self.write_lock.lock(driver)
         if first is not None:
             perform(first, driver)
         driver.execute("savepoint streamfw")
-        self.turns.guard(driver, own=self.loan is None)
+        self.write_lock.guard(driver, own=self.loan is None)
 
     def explained(self, error: Exception) -> BrokerError | None:
         """See `OpenTransaction.explained`."""
@@ -270,7 +270,7 @@ class SqliteTransaction:
         await self._in_turn(lambda: self._commit(last))
 
     def _commit(self, last: Work[None] | None) -> None:
-        driver, self.turns.guarded = self._open(), None
+        driver, self.write_lock.guarded = self._open(), None
         if self.loan is not None:  # it is gone if the driver has begun another transaction
             driver.execute("release streamfw")
         for work in (*self._owed, *filter(None, [last])):
@@ -279,7 +279,7 @@ class SqliteTransaction:
         self._driver, self._committed, self._owed = None, True, []
 
     def _roll_back(self) -> None:
-        driver, self.turns.guarded = self._driver, None
+        driver, self.write_lock.guarded = self._driver, None
         try:
             if driver is not None and self._owed and driver.in_transaction:
                 driver.execute("rollback to streamfw")
@@ -301,11 +301,11 @@ class SqliteTransaction:
 
     async def close(self) -> None:
         """See `OpenTransaction.close`."""
-        if self.turns.current is not self:
+        if self.write_lock.current is not self:
             return
         self._active = False
         self.watch.end()
-        self.turns.note_busy(time.monotonic() - self._began if self._began else 0.0)
+        self.write_lock.note_busy(time.monotonic() - self._began if self._began else 0.0)
         if self._committed and self.loan is None and time.monotonic() - self._began < _LONG:
             self._leave()
         else:
@@ -318,7 +318,7 @@ class SqliteTransaction:
                     await self._in_turn(self._roll_back)
             for work in self._owed:  # SQLite or the ORM had ended the transaction
                 with suppress(BrokerError):  # the next renewal reports it
-                    await self.turns.write(work)
+                    await self.write_lock.write(work)
             if self._began and time.monotonic() - self._began >= _LONG:
                 await asyncio.sleep(0.003)
         finally:
@@ -330,7 +330,7 @@ class SqliteTransaction:
                 await self.loan.close(self._committed)
 
     def _leave(self) -> None:
-        self.turns.leave()
+        self.write_lock.leave()
         self._move()
 
 
@@ -368,7 +368,7 @@ class HandlerConnection:
     async def call(self, function: Callable[[sqlite3.Connection], T]) -> T:
         """Call a blocking function with the connection of sqlite3, in its thread. It cannot end the transaction:
         that raises `BrokerRefused`. Its ``row_factory`` and ``text_factory`` last until it returns."""
-        return await self._watched(lambda driver: _guarded(function, driver, self._transaction.turns))
+        return await self._watched(lambda driver: _guarded(function, driver, self._transaction.write_lock))
 
     async def _watched(self, function: Callable[[sqlite3.Connection], T], sql: str = "") -> T:
         with self._transaction.watch.statement(sql):
@@ -384,7 +384,7 @@ def _after_call(driver: sqlite3.Connection) -> bool:
     return driver.in_transaction
 
 
-def _guarded(function: Callable[[sqlite3.Connection], T], driver: sqlite3.Connection, turns: Turns) -> T:
+def _guarded(function: Callable[[sqlite3.Connection], T], driver: sqlite3.Connection, write_lock: WriteLock) -> T:
     """Call a function of the service. After a commit of its own, each retry would repeat its writes."""
     factories = driver.row_factory, driver.text_factory
     driver.set_authorizer(lambda action, *_: sqlite3.SQLITE_DENY if action == sqlite3.SQLITE_TRANSACTION else 0)
@@ -397,9 +397,11 @@ def _guarded(function: Callable[[sqlite3.Connection], T], driver: sqlite3.Connec
     except StopIteration as error:  # a future cannot carry it, so the handler would wait for ever
         raise RuntimeError("the function raised StopIteration") from error
     finally:
-        driver.set_authorizer(turns.authorize)
+        driver.set_authorizer(write_lock.authorize)
         driver.row_factory, driver.text_factory = factories
 
 
 Transaction: TypeAlias = Annotated[HandlerConnection, UnitConnection()]
 """Marks a parameter that receives the transaction that also settles the message (``transactional=True``)."""
+
+Turns = WriteLock

@@ -68,7 +68,7 @@ class _Row(NamedTuple):
     key: str | None
 
 
-class _Turn:
+class _Sweep:
     """The lanes that the broker has accepted, and those that it has refused, in one turn at these targets."""
 
     def __init__(self, targets: Sequence[str]) -> None:
@@ -149,10 +149,10 @@ class Held:
 
     async def _go_through(self) -> bool:
         """Send the rows that are due. Return whether there were new ones, or some are left to send."""
-        turn = _Turn(sorted(set(map(self._sharing.target_queue, (await self._sharing.look()).held))))
-        is_busy = await self._survey(turn.targets)
+        sweep = _Sweep(sorted(set(map(self._sharing.target_queue, (await self._sharing.look()).held))))
+        is_busy = await self._survey(sweep.targets)
         began = time.monotonic()
-        if not self.stands_back and (rows := await self._choose(turn)) and not await self._in_turn(rows, turn):
+        if not self.stands_back and (rows := await self._choose(sweep)) and not await self._in_turn(rows, sweep):
             is_busy = True
         else:
             for name in self._names.values():
@@ -196,15 +196,15 @@ class Held:
         """Return those of these lanes whose rows hold back no other names."""
         return {lane for lane in closed if (refusal := self._names[lane].refusal) and not refusal.holds_key}
 
-    async def _choose(self, turn: _Turn) -> list[_Row]:
+    async def _choose(self, sweep: _Sweep) -> list[_Row]:
         """Return the rows for the next call."""
         now, batch = time.monotonic(), self._outbox.batch
-        closed = turn.refused | {lane for lane, name in self._names.items() if not name.is_open(now)}
-        wanted = sum(self._names[lane].room if lane in turn.proven else 1 for lane in self._filled - closed)
+        closed = sweep.refused | {lane for lane, name in self._names.items() if not name.is_open(now)}
+        wanted = sum(self._names[lane].room if lane in sweep.proven else 1 for lane in self._filled - closed)
         size, most = int(min(wanted, batch)), max(batch, _WINDOW)
         while size:
-            rows = (await self._listed(turn.targets, size, self._passed(closed)))[:size]
-            if (chosen := self._one_call(rows, closed, turn.proven)) or len(rows) < size or size == most:
+            rows = (await self._listed(sweep.targets, size, self._passed(closed)))[:size]
+            if (chosen := self._one_call(rows, closed, sweep.proven)) or len(rows) < size or size == most:
                 return chosen[:batch]
             size = min(8 * size, most)
         return []
@@ -229,50 +229,50 @@ class Held:
                 waiting_keys.add(row.key)
         return chosen
 
-    async def _in_turn(self, rows: Sequence[_Row], turn: _Turn) -> bool:
+    async def _in_turn(self, rows: Sequence[_Row], sweep: _Sweep) -> bool:
         """Send these rows, and those that are due after them. Return False if some are left for the next turn."""
         until = time.monotonic() + _TURN / 3
         try:
             while rows:
-                if time.monotonic() > until or not await self._keep(turn):
+                if time.monotonic() > until or not await self._keep(sweep):
                     return False
-                await self._try(rows, turn)
-                rows = await self._choose(turn)
-            for lane in turn.refused:
+                await self._try(rows, sweep)
+                rows = await self._choose(sweep)
+            for lane in sweep.refused:
                 if self._names[lane].begins_search(time.monotonic()):
-                    await self._search(lane, turn)
+                    await self._search(lane, sweep)
         finally:
             with suppress(BrokerError):  # then they expire
-                for target in turn.targets:
+                for target in sweep.targets:
                     await self._store.take_turn(target, self._token, 0.0)
         return True
 
-    async def _try(self, rows: Sequence[_Row], turn: _Turn) -> None:
+    async def _try(self, rows: Sequence[_Row], sweep: _Sweep) -> None:
         """Send rows, and note the answers. Each try of a full queue leaves a copy in the other queues, so the pause
         after it holds for all relays. During another relay's pause, the last refusal counts again."""
         name, pause = self._name(rows[0].lane), f"{rows[0].lane} try"
         if (error := name.full) is not None and not await self._store.take_turn(pause, self._token, 0.0):
-            self._note_answers([(rows[0], error)], turn)
+            self._note_answers([(rows[0], error)], sweep)
             return
-        self._note_answers(await self._send_some(rows), turn)
+        self._note_answers(await self._send_some(rows), sweep)
         if name.full is not None:
             await self._store.take_turn(pause, self._token, max(0.0, name.retry_at - time.monotonic()))
 
-    async def _keep(self, turn: _Turn) -> bool:
+    async def _keep(self, sweep: _Sweep) -> bool:
         """Take or extend the turn. Return False if another relay has it, or this one has to end it."""
-        for target in turn.targets:
+        for target in sweep.targets:
             if self._stopping or self.stands_back or not await self._store.take_turn(target, self._token, _TURN):
                 return False
         return True
 
-    async def _search(self, lane: str, turn: _Turn) -> None:
+    async def _search(self, lane: str, sweep: _Sweep) -> None:
         """Send rows behind the oldest one of a refused lane, singly, until one is refused. The next search continues
         behind that row."""
         name, waiting_keys = self._names[lane], set[str]()
-        rows = await self._listed(turn.targets, _WINDOW, self._passed(self._names) - {lane})
+        rows = await self._listed(sweep.targets, _WINDOW, self._passed(self._names) - {lane})
         for row in rows[:_WINDOW]:
             if row.lane == lane and row.id > max(name.first, name.searched) and row.key not in waiting_keys:
-                if not await self._keep(turn):
+                if not await self._keep(sweep):
                     return
                 if any(isinstance(answer, PublishError) for _, answer in await self._send_some([row])):
                     name.searched = row.id
@@ -302,20 +302,20 @@ class Held:
             self._count.removed(row.queue, row.id)
         return tried
 
-    def _note_answers(self, answers: Sequence[tuple[_Row, Answer]], turn: _Turn) -> None:
+    def _note_answers(self, answers: Sequence[tuple[_Row, Answer]], sweep: _Sweep) -> None:
         for lane in {row.lane for row, answer in answers if answer is None}:
             self._name(lane).accepted()
             self._filled.add(lane)
-            turn.proven.add(lane)
+            sweep.proven.add(lane)
             self.accepted.add(lane)
         errors = {row.lane: answer for row, answer in reversed(answers) if isinstance(answer, PublishError)}
-        turn.proven.difference_update(errors)
+        sweep.proven.difference_update(errors)
         if len({row.lane for row, _ in answers}) > 1:
             return  # a call for one name alone tells the reason
         for lane, error in errors.items():
             self._name(lane).refused(error, time.monotonic())
             self._filled.add(lane)
-            turn.refused.add(lane)
+            sweep.refused.add(lane)
             if is_of_name(error):
                 self.accepted.discard(lane)
 

@@ -128,7 +128,7 @@ async def test_a_source_that_cannot_give_back_says_why(file, monkeypatch, caplog
 )
 async def test_a_full_or_read_only_file_keeps_what_it_has_accepted(file, harm, cure, says):
     async with file.broker().connect() as connection:
-        writer = connection.database.turns.writer
+        writer = connection.database.write_lock.writer
         await connection.publish(messages(b"1"))
         await writer.call(lambda: writer.connection.execute(f"pragma {harm}").fetchall())
         answers = await connection.publish(messages(b"small", bytes(100_000)))
@@ -201,7 +201,7 @@ async def test_the_cost_of_a_claim_does_not_grow_with_the_backlog(file, order):
         await connection.publish(messages(*[b"1"] * 3000, delay=3600) + messages(*[b"1"] * 3000, key="a"))
         source, writer = (
             await connection.open(Subscription("orders", ordered_by=order)),
-            connection.database.turns.writer,
+            connection.database.write_lock.writer,
         )
         steps = []
         await writer.call(lambda: writer.connection.set_progress_handler(lambda: steps.append(1), 100))

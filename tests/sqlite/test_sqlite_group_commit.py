@@ -20,10 +20,10 @@ async def written_together(file, works):
     """Queue the works while the writer is busy. Return their results or errors, and the number of commits."""
     file.script(TABLES)
     database, statements, queued = SqliteDatabase(Settings(path=str(file.path)), lambda: None), [], threading.Event()
-    writer = database.turns.writer
+    writer = database.write_lock.writer
     try:
         await writer.call(lambda: writer.connection.set_trace_callback(statements.append))
-        waits = [writer.call(queued.wait), *map(database.turns.write, works)]
+        waits = [writer.call(queued.wait), *map(database.write_lock.write, works)]
         queued.set()
         _, *answers = await asyncio.gather(*waits, return_exceptions=True)
     finally:

@@ -138,9 +138,9 @@ async def test_an_orm_that_locks_at_once_lets_earlier_writes_finish(file, alias)
     django.db.connections.settings[alias]["OPTIONS"] = {"transaction_mode": "IMMEDIATE"}
     orm = Database(alias)
     async with file.broker(busy_timeout=0.1).connect() as connection:
-        turns, unit = connection.database.turns, connection.transaction()
-        turns.writer.call(lambda: time.sleep(0.3))
-        earlier = turns.write(lambda session: session.run("create table sale (id)"))
+        write_lock, unit = connection.database.write_lock, connection.transaction()
+        write_lock.writer.call(lambda: time.sleep(0.3))
+        earlier = write_lock.write(lambda session: session.run("create table sale (id)"))
         unit.terms = Terms(lender=orm)
         async with unit:
             assert earlier.exception() is None

@@ -33,7 +33,7 @@ async def test_the_backlog_of_a_waiting_key_is_read_once_and_comes_later_in_orde
         source = await connection.open(Subscription("q", ordered_by="key"))
         source.put_back([Waiting(one, 3600.0, holds_key=True) for one in await source.fetch(1, 10**9)])
         steps, database = [], connection.database
-        for worker in (database.turns.writer, database._reader):
+        for worker in (database.write_lock.writer, database._reader):
             await worker.call(lambda w=worker: w.connection.set_progress_handler(lambda: steps.append(1), 100))
         for key in "bcde":
             steps.clear()
@@ -117,7 +117,7 @@ async def test_any_number_and_kind_of_held_keys_fits_one_statement(file, key, co
         seen.append(message.key)
 
     async with App(work, broker=file.broker()).running() as app:
-        writer = app.connection().database.turns.writer
+        writer = app.connection().database.write_lock.writer
         await writer.call(lambda: writer.connection.setlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER, 999))
         file.script("insert into job (lane) values ('later')")
         await eventually(lambda: "later" in seen)

@@ -9,7 +9,7 @@ import msgspec
 
 from streamfw.contracts.limits import Limit
 
-__all__ = ["Gate", "Lease", "Turn"]
+__all__ = ["Gate", "Lease", "TimeSlice"]
 
 SPARES = 30.0  # seconds after the last begin for which a process may keep unused permits
 
@@ -39,8 +39,8 @@ class Lease(msgspec.Struct):
         return self.in_broker and self.scarce_until <= now < self.spares_until
 
 
-class Turn(msgspec.Struct):
-    """The turn of one process at a rate.
+class TimeSlice(msgspec.Struct):
+    """The time slice of one process at a rate.
 
     - `waits`: its last request was refused. `over`: another process waits, so the next request is left out.
     - `look_at`: when it looks for waiting processes again.
@@ -56,7 +56,7 @@ class Gate:
 
     `count` is this process's share. For a stored rate, `reserved` handlers may begin until `reserved_until`, and the
     store is not asked again before `refused_until`. If the store also counts running handlers, `lease` has this
-    process's permits. A rate at which processes take turns has a `turn`.
+    process's permits. A rate at which processes take turns has a `time_slice`.
     """
 
     __slots__ = (
@@ -70,13 +70,13 @@ class Gate:
         "reserved",
         "reserved_until",
         "stored",
-        "turn",
+        "time_slice",
     )
 
     def __init__(self, limit: Limit, key: str | None = None, stored: bool = False) -> None:
         self.lease = Lease() if stored and limit.per is None else None
         self.limit, self.count, self.key, self.stored = limit, limit.count, key, stored or limit.is_shared_rate
-        self.turn: Turn | None = None
+        self.time_slice: TimeSlice | None = None
         self._running = self.reserved = 0
         self.begins: deque[float] = deque()  # within the last `per` seconds
         self.reserved_until = self.refused_until = -math.inf

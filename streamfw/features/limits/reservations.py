@@ -58,7 +58,7 @@ from streamfw.contracts.limits import (
 from streamfw.contracts.supervisor import DONE, Pause, Supervisor
 from streamfw.errors import BrokerError, BrokerRefused, Unsupported
 
-from .gate import Gate, Lease, Turn
+from .gate import Gate, Lease, TimeSlice
 
 __all__ = ["MOST", "Reservations", "SharedLimit"]
 
@@ -176,7 +176,7 @@ class Reservations:
         for gate in gates:
             gate.count = gate.limit.count
             if gate.limit.per is not None:
-                gate.turn = Turn()
+                gate.time_slice = TimeSlice()
             elif not gate.stored:
                 gate.stored, gate.lease = True, Lease(in_broker=True)
         return True
@@ -339,8 +339,8 @@ class Reservations:
             elif more:
                 freed = gate.begins[0] + (gate.limit.per or 0) if gate.begins else math.inf
                 gate.refused_until = min(now + grant.pause, now + _ASK_AGAIN, freed)
-            if gate.turn is not None and more:
-                _note_turn(gate, gate.turn, grant, waiting, now)
+            if gate.time_slice is not None and more:
+                _note_time_slice(gate, gate.time_slice, grant, waiting, now)
         self._valid = max(_VALID, 3 * (now - sent))
 
     def _note_permits(
@@ -363,10 +363,10 @@ class Reservations:
 
     def _claims(self, gate: Gate, now: float, more: bool) -> list[RateClaim]:
         """Return the claim of a gate. If processes take turns, a second one tells of those that wait."""
-        if (turn := gate.turn) is not None:
-            claim = self._claim(gate, now, more and not turn.over)
-            if more and now >= turn.look_at:
-                return [claim, _waiting(claim.name, turn.waits, 3 * _poll_of(gate.limit))]
+        if (time_slice := gate.time_slice) is not None:
+            claim = self._claim(gate, now, more and not time_slice.over)
+            if more and now >= time_slice.look_at:
+                return [claim, _waiting(claim.name, time_slice.waits, 3 * _poll_of(gate.limit))]
             return [claim]
         if (lease := gate.lease) is None:
             return [self._claim(gate, now, more)]
@@ -410,20 +410,22 @@ def _waiting(name: str, waits: bool, seconds: float) -> RateClaim:
     return RateClaim(name=f"{name}-", room=0, wanted=0, lasts=0.0, counts=[int(waits)], seconds=[seconds])
 
 
-def _note_turn(gate: Gate, turn: Turn, grant: RateGrant, waiting: Sequence[RateGrant], now: float) -> None:
+def _note_time_slice(
+    gate: Gate, time_slice: TimeSlice, grant: RateGrant, waiting: Sequence[RateGrant], now: float
+) -> None:
     poll = _poll_of(gate.limit)
-    if turn.over:
-        turn.over, turn.look_at = False, now + _TURN
+    if time_slice.over:
+        time_slice.over, time_slice.look_at = False, now + _TURN
         gate.refused_until = now + 1.5 * poll
         return
     if not grant.count:
         soonest = now + (gate.limit.per or 0) / 20  # so that one request serves several begins
         gate.refused_until = min(max(gate.refused_until, soonest), now + poll)
-        if waiting or not turn.waits:
-            turn.look_at = now + poll / 2
-    elif waiting or turn.waits:
-        turn.over, turn.look_at = not turn.waits and waiting[0].pause > 0, now + _TURN
-    turn.waits = not grant.count
+        if waiting or not time_slice.waits:
+            time_slice.look_at = now + poll / 2
+    elif waiting or time_slice.waits:
+        time_slice.over, time_slice.look_at = not time_slice.waits and waiting[0].pause > 0, now + _TURN
+    time_slice.waits = not grant.count
 
 
 def _poll_of(limit: Limit) -> float:
