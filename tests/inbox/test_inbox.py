@@ -183,7 +183,7 @@ async def test_each_mark_has_the_keep_of_its_inbox(database, sql, monkeypatch):
 @modes
 async def test_an_outage_shows_in_health_and_not_all_over_the_log(database, mode, monkeypatch, caplog):
     monkeypatch.setattr(inbox_module, "_PRUNE", 0.02)
-    monkeypatch.setattr(inbox_module, "_BUSY", 0.02)
+    monkeypatch.setattr("streamfw.inbox.state.InboxState.retry_after", 0.02)
     server, seen = database.over_tcp(), []
     async with (
         Proxy.to_tcp(server.host, server.port) as proxy,

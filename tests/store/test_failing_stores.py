@@ -8,7 +8,6 @@ import pytest
 from streamfw import App, Batch, Message, subscriber
 from streamfw.errors import BrokerUnavailable
 from streamfw.inbox import Inbox
-from streamfw.inbox import inbox as inbox_module
 from streamfw.memory import MemoryBroker
 from streamfw_sqlite import SqliteBroker
 from tests.helpers import eventually, pumps_of
@@ -16,7 +15,7 @@ from tests.helpers import eventually, pumps_of
 
 @pytest.fixture(autouse=True)
 def _short_pauses(monkeypatch):
-    monkeypatch.setattr(inbox_module, "_BUSY", 0.01)
+    monkeypatch.setattr("streamfw.inbox.state.InboxState.retry_after", 0.01)
     monkeypatch.setattr("streamfw.engine.runtime.flow.REST", (0.01, 0.02))
 
 

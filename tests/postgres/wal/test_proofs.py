@@ -128,7 +128,7 @@ async def test_an_inbox_tells_changes_at_one_position_apart(store, database, tmp
 
     broker = urls.get(store) or PostgresBroker(database.dsn, auto_migrate=True)
     async with App(broker=broker, middleware=[inbox]).running():
-        marks = inbox._marks
+        marks = inbox._state.marks
         new = [
             bool(await marks.add("c", mark(*one)))
             for one in [("a", 1.5), ("a", 1.5), ("a", 1.500001), ("a", 1.5, False), ("b", 1.5, False), ("b", 1.5)]

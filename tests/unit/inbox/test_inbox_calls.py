@@ -15,7 +15,7 @@ from streamfw.inbox import Inbox
 from streamfw.inbox.after_verdict import after_verdict, with_steps_after_verdict
 from streamfw.inbox.identity import Scope
 from streamfw.inbox.inbox import inbox_warnings
-from streamfw.inbox.turn import Turn
+from streamfw.inbox.locks import IdLock
 from streamfw.memory import MemoryBroker
 from streamfw.message.delivery import Delivery
 from streamfw.outcome import ACK, DeadLetter, Retry
@@ -352,7 +352,7 @@ MARKED = {"marked": True, "store": "db"}
         (MARKED, None, None, True),
         ({"store": "db"}, None, None, False),
         ({"marked": True, "store": "other"}, None, None, False),
-        ({"subscription": Mock(letters_of=Subscription("orders", ""))}, None, None, True),
+        ({"subscription": Subscription("letters", "", letters_of=Subscription("orders", ""))}, None, None, True),
         (MARKED, Inbox("db", key=same), None, False),
         (MARKED, Inbox("db", key=same, scope="shop"), None, False),
         (MARKED, Inbox("db", key=same), Inbox("db", key=same), True),
@@ -363,9 +363,12 @@ MARKED = {"marked": True, "store": "db"}
 @in_virtual_time
 async def test_one_inbox_marks_a_message_without_a_key_if_the_subscriber_needs_it(subscriber, outer, inner, uses_id):
     async with Process(key=lambda message: message.key) as process:
-        process.marks.early = lambda consumer, ids: sorted(ids)
-        early = process.inbox.early_marks(using(outer, process.inbox, inner, **subscriber))
-        assert early([message("a"), message("b", key="k")], None) == (["a", "k"] if uses_id else ["k"])
+        subscriber = using(outer, process.inbox, inner, **subscriber)
+        subscriber.subscription.pump = process
+        layer = process.inbox.for_subscriber(subscriber)
+        for got in message("a"), message("a"), message("b", key="k"), message("c", key="k"):
+            await layer(got, process.handler)
+    assert process.handled == ("ab" if uses_id else "aab")
 
 
 @pytest.mark.parametrize(("outer", "is_new", "asks"), [((), True, False), ((), False, True), ((same,), True, True)])
@@ -401,7 +404,7 @@ async def test_the_follower_learns_how_long_a_lost_claim_took(lost, expected, mo
 
 @in_virtual_time
 async def test_only_one_transaction_at_a_time_begins_with_the_mark_of_an_id():
-    async with Process(reads=Topic("orders")) as process:
+    async with Process("transactional", reads=Topic("orders")) as process:
         process.marks.early = lambda consumer, ids: sorted(ids)
         early = process.inbox.early_marks(process.subscriber)
         steps = Steps()
@@ -429,16 +432,16 @@ async def test_only_one_transaction_at_a_time_begins_with_the_mark_of_an_id():
 @in_virtual_time
 async def test_a_second_call_in_one_transaction(facts, expected):
     CURRENT_UNIT.set(SimpleNamespace(watch=SimpleNamespace(point=lambda: lambda: "undone" not in facts)))
-    turn = Turn(CONSUMER, None)
+    lock = IdLock(None)
     first = message("a")
-    note_success = turn.admit(first, ["a"], ())
+    note_success = lock.admit(first, ["a"], ())
     if "succeeded" in facts:
         note_success(first)
     batch = given([message(""), message("a") if "copy" in facts else first, message("b")])
-    repeated, unknown = turn.sort(batch, [None, "a", "b"], "overlaps" in facts, "marks_first" in facts)
+    repeated, unknown = lock.sort(batch, [None, "a", "b"], "overlaps" in facts, "marks_first" in facts)
     assert repeated == ({"a"} if expected == "repeated" else set())
     assert unknown == (["a", "b"] if expected == "unknown" else ["b"])
-    assert turn.done(lambda _: True) == (["a"] if facts == "succeeded" else [])
+    assert lock.done(lambda _: True) == (["a"] if facts == "succeeded" else [])
 
 
 @pytest.mark.parametrize("committed", [False, True])

@@ -15,7 +15,6 @@ from streamfw.broker import Connection
 from streamfw.contracts.store.marks import Marks
 from streamfw.errors import BrokerRefused, BrokerUnavailable, Unavailable
 from streamfw.inbox import Inbox, InboxMode
-from streamfw.inbox import inbox as inbox_module
 from streamfw.memory.broker import MemoryBroker, MemoryConnection
 from streamfw.outbox import Outbox
 from streamfw.testing import TestApp
@@ -117,7 +116,7 @@ class _Unreachable:
 async def test_a_store_that_is_away_costs_no_attempt_and_repeats_nothing(
     mode: InboxMode, when: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(inbox_module, "_BUSY", 0.001)
+    monkeypatch.setattr("streamfw.inbox.state.InboxState.retry_after", 0.001)
     called: list[int] = []
     inbox = Inbox("db", mode)
 
@@ -129,8 +128,8 @@ async def test_a_store_that_is_away_costs_no_attempt_and_repeats_nothing(
 
     app = App(handle, brokers={"default": MemoryBroker(), "db": MemoryBroker()}, middleware=[inbox])
     async with app.running():
-        marks = _Unreachable(inbox._marks, 5 if when == "before" else 0)
-        monkeypatch.setattr(inbox, "_marks", marks)
+        marks = _Unreachable(inbox._state.marks, 5 if when == "before" else 0)
+        monkeypatch.setattr(inbox._state, "marks", marks)
         await app.publish("orders", 1)
         await eventually(lambda: app.snapshot().subscribers[0].counters["acked"] == 1)
     assert called == [1]

@@ -1,13 +1,15 @@
-"""The messages that an inbox has let through in one call or transaction, until its verdict.
+"""Locks on message ids, which keep the copies of a message from running at the same time in one process.
 
-Middleware further out may pass a message to the inbox several times, and may roll back a savepoint in between.
+The *holder* of a lock is one call or transaction; see `open_verdict`. Middleware further out may pass a message to the
+inbox several times, and may roll back a savepoint in between. So a lock is reentrant, and remembers the earlier calls.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Collection, Sequence
-from contextlib import asynccontextmanager
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
+from contextlib import asynccontextmanager, suppress
 
 import msgspec
 
@@ -15,9 +17,9 @@ from streamfw.message import Message, MessageBatch
 from streamfw.outcome.asking import messages_of
 from streamfw.unit_of_work import current_unit
 
-from .after_verdict import Succeeded
+from .after_verdict import Succeeded, open_verdict
 
-__all__ = ["Turn"]
+__all__ = ["IdLock", "IdLocks", "is_set_within"]
 
 
 class _Admission(msgspec.Struct):
@@ -28,13 +30,55 @@ class _Admission(msgspec.Struct):
     succeeded: bool = False
 
 
-class Turn:
-    """`verdict`: see `open_verdict`. `entries`: the calls of the inbox that have not left yet. `early`: the
-    messages of a transaction that has entered the turn for its early marks, and stays until its end."""
+class IdLocks:
+    """The locks of one inbox. A key is a consumer and a message id."""
 
-    def __init__(self, consumer: str, verdict: object) -> None:
-        self.consumer = consumer
-        self.verdict = verdict
+    def __init__(self) -> None:
+        self.by_key: dict[tuple[str, str], IdLock] = {}
+        self.by_holder: dict[object, IdLock] = {}
+
+    async def acquire(self, keys: set[tuple[str, str]], patience: float) -> IdLock | None:
+        """Lock keys for the current call or transaction. Return None if others hold some after `patience` seconds."""
+        holder = open_verdict() or object()
+        while busy := [lock for lock in map(self.by_key.get, keys) if lock and lock.holder is not holder]:
+            began = time.monotonic()
+            if not await is_set_within(patience, busy[0].ended):
+                return None
+            patience -= time.monotonic() - began
+        return self.enter(keys, holder)
+
+    def enter(self, keys: set[tuple[str, str]], holder: object) -> IdLock:
+        """Add free keys to the lock of `holder`. Each entry needs its `release`."""
+        lock = self.by_holder.get(holder)
+        if lock is None:
+            lock = self.by_holder[holder] = IdLock(holder)
+        lock.entries += 1
+        lock.keys |= keys
+        self.by_key.update(dict.fromkeys(keys, lock))
+        return lock
+
+    async def release(self, lock: IdLock, last_step: Callable[[], Awaitable[None]] | None = None) -> None:
+        """End one entry. After the last one, run `last_step`, and then free the keys."""
+        lock.entries -= 1
+        if lock.entries:
+            return
+        del self.by_holder[lock.holder]
+        lock.holder = None
+        try:
+            if last_step is not None:
+                await last_step()
+        finally:
+            for key in lock.keys:
+                del self.by_key[key]
+            lock.ended.set()
+
+
+class IdLock:
+    """The ids of one holder. `early`: the messages whose marks its transaction has written with ``BEGIN``. `claimed`:
+    the ids that it has claimed in the store."""
+
+    def __init__(self, holder: object) -> None:
+        self.holder = holder
         self.entries = 0
         self.early: Sequence[Message] = ()
         self.keys: set[tuple[str, str]] = set()
@@ -108,3 +152,11 @@ def _has_had_effect(earlier: _Admission, message: Message, given: Message | Mess
     """Without a transaction, middleware may repeat a success because its own commit has failed."""
     is_copy = isinstance(given, MessageBatch) and message is not earlier.message
     return earlier.succeeded and (is_copy or overlaps or current_unit() is not None)
+
+
+async def is_set_within(seconds: float, event: asyncio.Event) -> bool:
+    """Wait at most `seconds` for an event, and return whether it is set."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
+    return event.is_set()

@@ -1,0 +1,1 @@
+"""The modes of an inbox, one per module. `base` has the steps that they share."""

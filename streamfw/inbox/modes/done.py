@@ -1,0 +1,43 @@
+"""The mode "done": looks for the mark before the handler, and writes it when the success is final.
+
+If the process dies between the handler and the mark, the handler runs again. Two processes can handle copies at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from streamfw.broker import UnitOfWork
+from streamfw.inbox.after_verdict import Succeeded
+from streamfw.inbox.locks import IdLock
+from streamfw.message import Message
+
+from .base import Mode
+
+__all__ = ["DoneMode"]
+
+
+class DoneMode(Mode):
+    """See the module."""
+
+    guarantee = "a handled message is not handled again, unless the process dies before its mark"
+
+    async def find_new(self, lock: IdLock, ids: Sequence[str], first: Message, unit: UnitOfWork | None) -> set[str]:
+        """Return the ids without a mark. The follower may already know of some marks."""
+        state = self.state
+        taken = await self.follower.taken(partial(state.marks.taken, self.consumer, state.owner), ids, first)
+        new = {identity for identity in ids if taken.get(identity) != 0}
+        if new:
+            new.difference_update(await state.watched(state.marks.known(self.consumer, list(new))))
+        return new
+
+    async def finish(self, lock: IdLock, succeeded: Succeeded) -> None:
+        """Mark the messages that have succeeded."""
+        state = self.state
+
+        async def mark() -> None:
+            if done := lock.done(succeeded):
+                await state.written(partial(state.marks.add, self.consumer, done))
+
+        await state.locks.release(lock, mark)

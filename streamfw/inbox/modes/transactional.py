@@ -1,0 +1,91 @@
+"""The transactional inbox: the mark is a row of the handler's transaction, so the handler's writes happen once.
+
+    BEGIN
+    insert the mark (group/name, message id)    If it exists, the message is a duplicate, and the handler is skipped.
+    the handler writes
+    COMMIT                                      The mark and the writes are stored together, or neither is.
+    acknowledge the message                     A queue in the same database does that with the commit.
+
+A failure or a crash before the commit rolls the mark back, so the retry is handled. If the process dies after the
+commit, the redelivered message finds the mark.
+
+A copy in another process waits at its insert until the first transaction has ended.
+A copy in this process waits for the `IdLock` instead, and is retried later if that takes long.
+
+`Mode.call` takes that lock, calls `find_new`, and then calls the handler without the duplicates.
+
+*Early marks* only save a round trip. Postgres sends the insert together with ``BEGIN``, and `find_new` then gets the
+stored answer. If middleware keeps a message from reaching the inbox, the store deletes its early mark again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Sequence
+from functools import partial
+
+from streamfw.broker import UnitOfWork
+from streamfw.contracts.store.marks import MarkId
+from streamfw.inbox.after_verdict import Succeeded, open_verdict
+from streamfw.inbox.locks import IdLock
+from streamfw.message import Message, MessageBatch
+from streamfw.message.delivery import Delivery
+from streamfw.unit_of_work import Steps
+from streamfw.vocabulary.middleware import Next
+
+from .base import Mode
+
+__all__ = ["TransactionalMode"]
+
+
+class TransactionalMode(Mode):
+    """The methods are in the order in which a message meets them."""
+
+    guarantee = "effects in that database happen once"
+    marks_first = True
+
+    def early_marks(self, messages: Sequence[Message], steps: Steps | None) -> object:
+        """Return the marks to send with ``BEGIN``, or None. Lock their ids until the transaction runs its `steps`.
+
+        Without `steps`, only predict the marks. A chained commit needs that for the transaction that it begins.
+        """
+        locks = self.state.locks
+        try:
+            ids = list(filter(None, map(self.identify, reversed(messages))))
+            by_key = {(self.consumer, MarkId.of(identity).message_id): identity for identity in ids}
+        except (Exception, asyncio.CancelledError, SystemExit):
+            return None  # The user's `key` has failed. It fails again in `call`, which fails the message.
+        if len(by_key) < len(set(ids)):
+            return None  # Different messages share a row, from which an unused mark could not be removed.
+        if not by_key or not locks.by_key.keys().isdisjoint(by_key):
+            return None
+
+        marks = self.state.marks.early(self.consumer, list(by_key.values()))
+        if marks is not None and steps is not None:
+            lock = locks.enter(set(by_key), holder=steps)
+            lock.early = tuple(messages)
+            release = partial(locks.release, lock)
+            steps.waiting.append((release, release))  # after a commit, and after a rollback
+        return marks
+
+    def call_as_outermost(self, given: Delivery | MessageBatch, call_next: Next) -> Awaitable[object]:
+        """A shortcut for `call`. No middleware can change or repeat the call, so a new early mark decides."""
+        if self.follower.unmarked or not self._keep_early_mark(given):
+            return self.call(given, call_next)
+        self.follower.note(won=1, lost=0)
+        return call_next(given)
+
+    def _keep_early_mark(self, given: Delivery | MessageBatch) -> bool:
+        """Return True if the transaction has only this message, and has begun with a new mark for it."""
+        lock = self.state.locks.by_holder.get(open_verdict())
+        if lock is None or len(lock.early) != 1 or lock.early[0] is not given:
+            return False
+        return self.state.marks.keep_early(given.unit.terms.marks)
+
+    async def find_new(self, lock: IdLock, ids: Sequence[str], first: Message, unit: UnitOfWork | None) -> set[str]:
+        """Insert the marks in the transaction. Health ignores an error here, because a conflict is no outage."""
+        return set(await self.state.marks.add(self.consumer, ids, unit))
+
+    async def finish(self, lock: IdLock, succeeded: Succeeded) -> None:
+        """Release the lock. The commit or the rollback has already decided about the marks."""
+        await self.state.locks.release(lock)
