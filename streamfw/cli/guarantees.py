@@ -16,9 +16,14 @@ from streamfw.observe.promises import standing_of, title_of
 from streamfw.orm.base import Orm
 from streamfw.outbox import Tracked
 
-__all__ = ["by_handlers", "guarantees_of", "in_store", "notable_guarantees"]
+__all__ = ["by_handlers", "guarantees_of", "notable_guarantees"]
 
 Row = TypeVar("Row", bound=Hashable)
+_IN_STORE = (
+    "in the store {!r}, with an inbox and an outbox: the writes happen once, two messages with one id count as one, "
+    "and what the handler publishes is sent at least once"
+)
+_NO_INBOX = "; no inbox is part of that transaction, so a redelivery can repeat the writes: add Inbox({!r})"
 _ORDER_WITH_TRACKED = (
     "over all processes of a group, by {}, and no copy of a finished message runs; but Tracked keeps only the order of "
     "one publishing process, and if the broker loses or refuses a message, or its publisher dies, stalls or is cut "
@@ -43,7 +48,7 @@ def notable_guarantees(one: BuiltSubscriber, broker: Broker, store: str | None) 
     usual promises, and what the subscriber has asked for."""
     own = dict(_own_guarantees(one, broker, store))
     subjects = {"delivery", *own}
-    if one.declaration.transactional:
+    if one.transaction.database:
         subjects.add("transactions")
     if one.declaration.ordered_by:
         subjects.add("order")
@@ -63,14 +68,6 @@ def by_handlers(rows: Iterable[tuple[str, Iterable[Row]]]) -> dict[tuple[str, ..
     return grouped
 
 
-def in_store(store: str) -> str:
-    """Return the words for a transaction that the app's store supplies."""
-    return (
-        f"in the store {store!r}, with an inbox and an outbox: the writes happen once, two messages with one id count "
-        "as one, and what the handler publishes is sent at least once"
-    )
-
-
 def _own_guarantees(one: BuiltSubscriber, broker: Broker, app_store: str | None) -> Iterator[tuple[str, str]]:
     """Yield the guarantees that a subscriber has from a store, beside those of its broker."""
     if isinstance(one.subscription.source, QueueTable):
@@ -87,10 +84,14 @@ def _own_guarantees(one: BuiltSubscriber, broker: Broker, app_store: str | None)
 
 
 def _of_transactions(one: BuiltSubscriber) -> Iterator[tuple[str, str]]:
-    if one.declaration.marked:
-        yield "transactions", in_store(str(one.declaration.transactional))
-    elif isinstance(store := one.declaration.transactional, str):
-        yield "transactions", f"in {store!r}: the handler's writes are committed first, then its message is settled"
+    plan = one.transaction
+    if plan.requires_inbox:
+        yield "transactions", _IN_STORE.format(plan.database)
+    elif plan.database is not None and not plan.settles:
+        words = f"in {plan.database!r}: the handler's writes are committed first, then its message is settled"
+        if plan.deduplication is None:
+            words += _NO_INBOX.format(plan.database)
+        yield "transactions", words
     if (commit := one.declaration.commit) is not None:
         yield (
             "commits",

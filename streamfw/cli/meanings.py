@@ -52,7 +52,9 @@ class Meaning(msgspec.Struct, frozen=True):
 
 def changed_meanings(now: Side, then: Side, subscribers: Sequence[BuiltSubscriber], uses: Uses) -> list[Meaning]:
     """Return what would change its meaning without an error. `subscribers`: those of the default broker."""
-    transactional = [handler_of(one) for one in subscribers if one.declaration.marked or one.subscription.transactional]
+    transactional = [
+        handler_of(one) for one in subscribers if one.transaction.requires_inbox or one.transaction.settles
+    ]
     return [
         *_of_waiting_messages(now, then, uses),
         *_of_transactions(now, then, transactional, uses),

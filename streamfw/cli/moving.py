@@ -7,14 +7,18 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from streamfw.broker import Broker
+from streamfw.contracts.store.transactions import Transactions
 from streamfw.engine.assembly.built import Built, BuiltSubscriber
+from streamfw.engine.assembly.transaction_plan import (
+    plan_transaction,
+)
 from streamfw.errors import BuildError
 from streamfw.observe.differences import differences
 from streamfw.observe.guarantees import OVERALL, UNKNOWN
 from streamfw.util.addresses import same_broker
 
 from .calls import REFUSED, Uses, providers
-from .guarantees import by_handlers, guarantees_of, in_store
+from .guarantees import by_handlers, guarantees_of
 from .meanings import Meaning, Side, changed_meanings
 from .output import console, handler_of, say, source_of, table
 
@@ -146,7 +150,7 @@ def _show_changes(here: Built, moved: Sequence[BuiltSubscriber], there: Broker, 
         if after is not None:
             then = _words(after, there, store)
         elif isinstance(one.declaration.source, str):
-            then = _without_build(one, there, store)
+            then = _without_build(one, {**here.brokers, "default": there}, store)
         else:
             continue
         now = _words(one, here.brokers["default"], here.store)
@@ -167,18 +171,20 @@ def _words(one: BuiltSubscriber, broker: Broker, store: str | None) -> dict[str,
     order = one.declaration.ordered_by
     if order is not None and order not in one.capabilities.ordered_by:
         words["order"] = f"lost: messages of one {order} could overtake each other"
-    if not one.declaration.transactional:
+    if one.transaction.database is None:
         del words["transactions"]
     return words
 
 
-def _without_build(one: BuiltSubscriber, there: Broker, store: str | None) -> dict[str, str]:
+def _without_build(one: BuiltSubscriber, brokers: Mapping[str, Broker], store: str | None) -> dict[str, str]:
     """Like `_words`, for an app that cannot be built there."""
+    there = brokers[one.broker]
     can = there.capabilities_of(one.subscription)
-    words = _words(msgspec.structs.replace(one, capabilities=can), there, store)
-    if one.declaration.transactional is True and store is not None and store != "default":
-        words["transactions"] = in_store(store)
-    elif one.declaration.transactional is True and not can.transactions:
+    now = one.transaction
+    plan = plan_transaction(one.declaration, now.setting, can, brokers, store, one.using.middleware, lambda _: now.orm)
+    words = _words(msgspec.structs.replace(one, capabilities=can, transaction=plan), there, store)
+    is_possible = can.transactions if plan.settles else there.offers(Transactions)
+    if plan.database == one.broker and not is_possible:
         words["transactions"] = (
             "lost: a crash between the handler's commit and the end of its message would do the work twice"
         )

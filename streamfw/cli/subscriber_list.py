@@ -38,7 +38,7 @@ def _cells(one: BuiltSubscriber) -> tuple[str, ...]:
         "every process" if is_broadcast(subscription.name) else subscription.group,
         str(declaration.workers),
         f"by {declaration.ordered_by}" if declaration.ordered_by else "none",
-        "yes" if declaration.transactional else "no",
+        "yes" if one.transaction.database else "no",
         "no limit" if declaration.attempts is None else str(declaration.attempts),
         subscription.dead_letter or "none: discarded",
     )

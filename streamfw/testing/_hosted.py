@@ -85,7 +85,7 @@ class Hosted(TestApp, Executor):
 
     def _watching(self, one: Watched, make_plan: Callable[[Any], Plan]) -> Callable[[Any], Plan]:
         declaration = one.built.declaration
-        if not declaration.transactional or place_of(declaration.handler, declaration.run_in) == "loop":
+        if one.built.transaction.database is None or place_of(declaration.handler, declaration.run_in) == "loop":
             return super()._watching(one, make_plan)
 
         def make_holding_plan(source: Any) -> Plan:

@@ -90,11 +90,8 @@ class SharedCommit(msgspec.Struct, frozen=True):
 class Declaration(msgspec.Struct, kw_only=True):
     """The options of one `@subscriber`. Everything is checked at build, so that all mistakes are reported together.
 
-    `schedule`: for periodic work, when it is due, in words. The build sets these in an app with a store:
-
-    - `publishes_on`: the broker of its publishers, if that is not `broker`.
-    - `marked`: it runs in the store's transaction in the place of its broker's, so it needs an inbox there.
-    - `inbox`: that inbox, if its middleware has none.
+    `schedule`: for periodic work, when it is due, in words. `publishes_on`: the broker of its publishers, if the build
+    has moved it to the store. `transactional` stays as the code has it; see `plan_transaction` for its result.
 
     For the function in ``on_dead_letter=``, the build makes a declaration whose `letters_of` is the subscriber.
 
@@ -136,8 +133,6 @@ class Declaration(msgspec.Struct, kw_only=True):
     durations: bool | None = None
     schedule: str | None = None
     publishes_on: str | None = None
-    marked: bool = False
-    inbox: Middleware | None = None
     unknown: Mapping[str, object] = {}
     switch: Cases | None = None
     case: Case | None = None

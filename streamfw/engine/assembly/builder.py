@@ -21,7 +21,6 @@ from streamfw.inbox.inbox import inbox_warnings
 from streamfw.vocabulary.declaration import Declaration
 
 from .built import AppDeclaration, Built, BuiltSubscriber, subscriptions_at
-from .checks.switch_checks import with_needed_transaction
 from .findings import Findings
 from .resources.components import component_mistakes, components_among
 from .resources.publisher_use import PublisherUse, unread_warnings
@@ -50,7 +49,7 @@ class Builder:
     def build(self, declared: Sequence[Declaration], publishers: Sequence[Publisher[Any]]) -> Built:
         """Build the app. Raises one `ExceptionGroup` of `BuildError` and `ConfigError`."""
         findings = self._findings
-        declared = [with_needed_transaction(d) for d in with_templates(declared, findings)]
+        declared = list(with_templates(declared, findings))
         selection = Selection(self._app.settings, declared, findings)
         services = make_services(self._app, declared, selection, findings)
         publisher_use = PublisherUse(services, findings)

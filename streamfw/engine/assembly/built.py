@@ -30,6 +30,7 @@ from streamfw.vocabulary.template import Template
 from .calls.switching import Switching
 from .compiled import Compiled, Handler
 from .tables.table_homes import TableHomes
+from .transaction_plan import TransactionPlan
 
 __all__ = ["AppDeclaration", "Built", "BuiltSubscriber", "BuiltTemplate", "LeftOut", "subscriptions_at"]
 
@@ -77,6 +78,7 @@ class BuiltSubscriber(msgspec.Struct, kw_only=True):
     broker: str
     subscription: Subscription
     capabilities: Capabilities
+    transaction: TransactionPlan
     compiled: Compiled
     handlers: Sequence[Handler]
     switching: Switching | None
@@ -220,5 +222,5 @@ def subscriptions_at(broker: str, subscribers: Sequence[BuiltSubscriber]) -> lis
             elsewhere=True,
         )
         for one in subscribers
-        if one.declaration.transactional == broker
+        if one.transaction.database == broker and not one.transaction.settles
     ]

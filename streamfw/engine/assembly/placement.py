@@ -59,7 +59,7 @@ def offload_mistakes(given: Mapping[str, object]) -> Iterator[tuple[str, str]]:
         yield "drain_timeout", f"{drain_timeout!r} is no number of seconds{as_seconds(drain_timeout)}"
 
 
-def placement_mistakes(d: Declaration, codec: Codec, settings: Settings) -> Iterator[str]:
+def placement_mistakes(d: Declaration, is_transactional: bool, codec: Codec, settings: Settings) -> Iterator[str]:
     """Return the mistakes in where the handler of `d` runs."""
     place = place_of(d.handler, d.run_in)
     if d.jobs_per_process is not None and place != "process":
@@ -69,7 +69,7 @@ def placement_mistakes(d: Declaration, codec: Codec, settings: Settings) -> Iter
             yield f"run_in={d.run_in!r} is for a `def` function; this one is `async def`, and runs in the event loop"
         return
     yield from _no_plain_function(d.handler)
-    if d.transactional and place == "process":
+    if is_transactional and place == "process":
         yield (
             "transactional=True needs an `async def` handler, or a `def` handler in a thread: the transaction's "
             "connection stays with the app, and this one runs in a process"

@@ -21,7 +21,7 @@ from .findings import Findings
 
 __all__ = ["Selection", "short_name"]
 
-_CONFIGURABLE: Final = ("workers", "prefetch", "timeout", "attempts", "group", "transactional")
+_CONFIGURABLE: Final = ("workers", "prefetch", "timeout", "attempts", "group")
 _OF_LETTER_HANDLERS: Final = ("workers", "prefetch", "timeout", "attempts")
 
 
@@ -68,8 +68,12 @@ class Selection:
         """Return the group from the configuration, or else from the code, or else the app's name."""
         return self._settings_of(d).group or d.group or self._settings.name
 
+    def transactional(self, d: Declaration) -> bool | None:
+        """Return the setting ``transactional``, which `plan_transaction` combines with the option."""
+        return self._settings_of(d).transactional if d.letters_of is None else None
+
     def configured(self, d: Declaration) -> Declaration:
-        """Return the declaration with the options that the configuration overrides."""
+        """Return the declaration with the options that the configuration overrides, except `transactional`."""
         settings = self._settings_of(d)
         options = _CONFIGURABLE if d.letters_of is None else _OF_LETTER_HANDLERS
         changes = {name: value for name in options if (value := getattr(settings, name)) is not None}
@@ -81,12 +85,9 @@ class Selection:
         A mistake that only the configuration causes is reported under the setting's key, not at the handler's line.
         """
         d = self.configured(declared)
-        # A transaction of the subscriber's own broker can also settle the message.
-        if d.transactional == d.broker and d.letters_of is None:
-            d = msgspec.structs.replace(d, transactional=True)
         in_code = option_mistakes(declared)
-        for option, message in option_mistakes(d):
-            if d is declared or (option, message) in in_code:
+        for option, message in option_mistakes(d, self.transactional(d)):
+            if (option, message) in in_code:
                 self._findings.wrong_subscriber(d, f"{option}: {message}")
             else:
                 self._findings.wrong_setting(f"subscribers.{short_name(d)}.{option}", message)

@@ -12,6 +12,9 @@ from streamfw.broker import Broker, Capabilities
 from streamfw.brokerkit.own_tables.options import QueueTable, needs_column
 from streamfw.brokerkit.store.naming import SET_STORE
 from streamfw.contracts.store.transactions import Transactions
+from streamfw.engine.assembly.transaction_plan import (
+    TransactionPlan,
+)
 from streamfw.outcome import Retry
 from streamfw.vocabulary.declaration import Declaration
 
@@ -25,13 +28,13 @@ _NEEDS: Final = {"release_keys": "release", "overtaking": "retry"}
 _NEEDS_STORAGE: Final = ("retry", "release", "dead_letter", "transactions", "seek")
 
 
-def unhonoured(d: Declaration, capabilities: Capabilities, broker: Broker) -> list[str]:
+def unhonoured(d: Declaration, transaction: TransactionPlan, capabilities: Capabilities, broker: Broker) -> list[str]:
     """Return what this broker cannot do and the runtime cannot provide. `capabilities`: those of the source."""
     wrong = []
     if d.ordered_by is not None and d.ordered_by not in capabilities.ordered_by:
         has = " or ".join(repr(order) for order in sorted(capabilities.ordered_by)) or "no order"
         wrong.append(f"ordered_by={d.ordered_by!r}: the broker keeps {has} over a group of processes")
-    if d.transactional is True and not capabilities.transactions:
+    if transaction.settles and not capabilities.transactions:
         wrong.append(
             "transactional=True: no transaction can settle the messages of this source; "
             f"transactional={d.broker!r} runs the handler in one of its broker, where an inbox makes it happen once; "

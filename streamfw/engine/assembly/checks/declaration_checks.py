@@ -11,6 +11,9 @@ from streamfw.brokerkit.option_errors import near
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.codec import Codec
 from streamfw.contracts.limits import Limit, limits_of
+from streamfw.engine.assembly.transaction_plan import (
+    requested_database,
+)
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.outcome import Backoff, DeadLetter, Drop, Outcome
 from streamfw.util.advice import as_seconds
@@ -23,8 +26,8 @@ __all__ = ["call_mistakes", "codec_mistake", "middleware_mistakes", "option_mist
 TEXTS = {"broker": False, "group": True, "dead_letter": True}
 """Options that are text, and whether they may be None."""
 WHOLE = ("workers", "attempts", "prefetch", "held", "max_bytes", "jobs_per_process")
-FLAGS = ("transactional", "task_per_message", "retries_hold_key")
-"""Options that are True or False. `transactional` may also name a broker."""
+FLAGS = ("task_per_message", "retries_hold_key")
+"""Options that are True or False."""
 
 
 ELSEWHERE = {
@@ -66,9 +69,9 @@ def _proposal(option: str) -> str:
     return near(option, SubscriberOptions.__annotations__)
 
 
-def option_mistakes(d: Declaration) -> list[tuple[str, str]]:
-    """Return pairs of an option and a mistake."""
-    return [*_names(d), *_texts(d), *_numbers(d), *_kinds(d), *_together(d)]
+def option_mistakes(d: Declaration, transactional: bool | None = None) -> list[tuple[str, str]]:
+    """Return pairs of an option and a mistake. `transactional` is the setting of that name."""
+    return [*_names(d), *_texts(d), *_numbers(d), *_kinds(d), *_transaction(d, transactional), *_together(d)]
 
 
 def _names(d: Declaration) -> Iterator[tuple[str, str]]:
@@ -102,7 +105,7 @@ def _numbers(d: Declaration) -> Iterator[tuple[str, str]]:
             yield option, f"{value} is below 1"
     for option in FLAGS:
         value = getattr(d, option)
-        if not isinstance(value, bool) and not (option == "transactional" and isinstance(value, str) and value):
+        if not isinstance(value, bool):
             yield option, f"{value!r} is neither True nor False"
     durations: object = d.durations
     if durations is not None and not isinstance(durations, bool):
@@ -155,13 +158,19 @@ def _kinds(d: Declaration) -> Iterator[tuple[str, str]]:
         yield "on_error", mistake
 
 
+def _transaction(d: Declaration, setting: bool | None) -> Iterator[tuple[str, str]]:
+    value: object = d.transactional if setting is None else setting
+    if not isinstance(value, bool | str) or value == "":
+        yield "transactional", f"{value!r} is neither True nor False"
+    if d.commit is not None and requested_database(d, setting) is None:
+        yield "commit", "there is no transaction to share: add transactional=True, or the name of a broker on Postgres"
+
+
 def _together(d: Declaration) -> Iterator[tuple[str, str]]:
     if d.batch is not None and d.publishes is not None:
         yield "publishes", "a batch handler returns outcomes, so there is no value to publish"
     if d.batch is not None and any(limit.by is not None for limit in limits_of(d.limit) if isinstance(limit, Limit)):
         yield "limit", "by='key' does not go with batch=, because a batch has messages of several keys"
-    if d.commit is not None and not d.transactional:
-        yield "commit", "there is no transaction to share: add transactional=True, or the name of a broker on Postgres"
     if d.commit is not None and d.batch is not None:
         yield "commit", "a batch already has one transaction: remove commit= or batch="
     if d.commit is not None and d.limit is not None:

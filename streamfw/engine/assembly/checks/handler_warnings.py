@@ -12,6 +12,9 @@ import msgspec
 
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.engine.assembly.compiled import Compiled
+from streamfw.engine.assembly.transaction_plan import (
+    TransactionPlan,
+)
 from streamfw.errors import DecodeError, MessageError
 from streamfw.outcome import Ack, DeadLetter, Drop, Reject
 from streamfw.outcome.deciding import is_catch_all
@@ -24,14 +27,14 @@ from .lost_outcomes import lost_outcomes
 __all__ = ["handler_warnings"]
 
 
-def handler_warnings(d: Declaration, compiled: Compiled) -> list[str]:
+def handler_warnings(d: Declaration, compiled: Compiled, transaction: TransactionPlan) -> list[str]:
     """Return the warnings for a subscriber that has no mistakes."""
     texts = [
         *lost_outcomes(d.handler, d.publishes is not None),
         *_skipped_decorator(d.handler),
         *ignored_constraints(d.handler, compiled),
         *_async_rules(d),
-        *_rules_that_discard_batches(d),
+        *_rules_that_discard_batches(d, transaction),
         *_catch_all_without_letters(d),
         *_argument_of_schedule(d, compiled),
     ]
@@ -58,9 +61,9 @@ def _async_rules(d: Declaration) -> Iterator[str]:
             )
 
 
-def _rules_that_discard_batches(d: Declaration) -> Iterator[str]:
+def _rules_that_discard_batches(d: Declaration, transaction: TransactionPlan) -> Iterator[str]:
     """Without a transaction, the messages cannot run again alone, because their effects would be repeated."""
-    if d.batch is None or d.batch.size == 1 or d.transactional:
+    if d.batch is None or d.batch.size == 1 or transaction.database:
         return
     discarding = (Ack, Drop, DeadLetter) if d.dead_letter is None else (Ack, Drop)
     for kind, rule in d.on_error.items():

@@ -5,11 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Iterator
 
-import msgspec
-
-from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.engine.assembly.findings import Findings
-from streamfw.engine.assembly.parameters.unit_types import needs_transaction
 from streamfw.features.scheduling.schedule import Schedule
 from streamfw.util.functions import is_async, location_of, name_of
 from streamfw.util.wildcards import looks_like_pattern
@@ -19,21 +15,12 @@ from streamfw.vocabulary.parameters import Header
 
 from .declaration_checks import option_mistakes
 
-__all__ = ["check_switch", "with_needed_transaction"]
+__all__ = ["check_switch"]
 
 
-def with_needed_transaction(d: Declaration) -> Declaration:
-    """Make a switch transactional if a case needs that, unless its code sets the option."""
-    if d.switch is None or d.switch.sets_transactional or is_broadcast(d.name):
-        return d
-    if any(map(needs_transaction, d.per_handler())):
-        return msgspec.structs.replace(d, transactional=True)
-    return d
-
-
-def check_switch(d: Declaration, switch: Cases, findings: Findings) -> None:
+def check_switch(d: Declaration, switch: Cases, is_transactional: bool, findings: Findings) -> None:
     """Report the mistakes of a switch at its own line, and those of each case at the line of its handler."""
-    findings.wrong_subscriber(d, *_switch_mistakes(d, switch))
+    findings.wrong_subscriber(d, *_switch_mistakes(d, switch, is_transactional))
     inherited = option_mistakes(d)
     for case, declared in zip(switch.cases, d.per_handler(), strict=True):
         own = [f"{option}: {text}" for option, text in option_mistakes(declared) if (option, text) not in inherited]
@@ -46,7 +33,7 @@ def check_switch(d: Declaration, switch: Cases, findings: Findings) -> None:
             )
 
 
-def _switch_mistakes(d: Declaration, switch: Cases) -> Iterator[str]:
+def _switch_mistakes(d: Declaration, switch: Cases, is_transactional: bool) -> Iterator[str]:
     if not _can_choose(switch.by):
         yield f'by: {switch.by!r} is not a Header("type"), the name of a field, or a plain `def` that takes a Message'
     if not (callable(switch.otherwise) or is_outcome(switch.otherwise)):
@@ -59,7 +46,7 @@ def _switch_mistakes(d: Declaration, switch: Cases) -> Iterator[str]:
         yield "periodic work has no types of events: mark one function with @cron or @every"
 
     blocking = [case for case in switch.cases if not is_async(case.handler)]
-    if d.transactional and 0 < len(blocking) < len(switch.cases):
+    if is_transactional and 0 < len(blocking) < len(switch.cases):
         yield (
             f"its cases share one kind of transaction, but {name_of(blocking[0].handler)} is a `def`, and others are "
             "`async def`: write all of them in the same way"

@@ -14,6 +14,9 @@ from streamfw.contracts.store.jobs import JobStore
 from streamfw.engine.assembly.compiled import Compiled
 from streamfw.engine.assembly.parameters.unit_types import class_of
 from streamfw.engine.assembly.selection import short_name
+from streamfw.engine.assembly.transaction_plan import (
+    TransactionPlan,
+)
 from streamfw.engine.publishing.forwarding import EndDiscarded
 from streamfw.engine.publishing.path import PublishPath
 from streamfw.features.scheduling.schedule import Schedule
@@ -108,19 +111,19 @@ class JobUse:
             if (found := {self._group(d) for d in declared if self._name(d) == name}) and group not in found:
                 yield f"Jobs(group={group!r}): no subscriber of {name!r} here is in that group, so none ends its jobs"
 
-    def keeper_of(self, d: Declaration, compiled: Compiled) -> Keeper | None:
+    def keeper_of(self, d: Declaration, transaction: TransactionPlan, compiled: Compiled) -> Keeper | None:
         """Return the keeper if the messages of a subscriber have records, or those that `App.fire` makes."""
         if self.keeper is None or self._name(d) in self._jobs.names or is_finished(compiled.body):
             return self._keeper_of_all(d, compiled)
-        if d.schedule is not None and self._settles_after_record(d):
+        if d.schedule is not None and self._settles_after_record(transaction):
             self.keeper.by_hand.add(self._name(d))
             return self.keeper
         if self._name(d) not in self.keeper.handled:
             self.keeper.sets.unrecorded.add(self._name(d))
         return None
 
-    def _settles_after_record(self, d: Declaration) -> bool:
-        return d.transactional is not True or d.broker == self._jobs.store
+    def _settles_after_record(self, transaction: TransactionPlan) -> bool:
+        return not transaction.settles or transaction.database == self._jobs.store
 
     def _keeper_of_all(self, d: Declaration, compiled: Compiled) -> Keeper | None:
         if self.keeper is None or not (self._name(d) in self._jobs.names or is_finished(compiled.body)):
@@ -130,7 +133,7 @@ class JobUse:
             return None
         return self.keeper
 
-    def subscriber_mistakes(self, d: Declaration, compiled: Compiled) -> Iterator[str]:
+    def subscriber_mistakes(self, d: Declaration, transaction: TransactionPlan, compiled: Compiled) -> Iterator[str]:
         """Yield why a subscriber cannot have the records that it asks for."""
         if d.case is not None and is_finished(compiled.body):
             yield "the message that follows a set of jobs has no type: give it a name and a @subscriber of its own"
@@ -140,7 +143,7 @@ class JobUse:
             if compiled.takes_progress and (self.keeper is not None or not self._given):
                 yield f"it takes Progress, which needs records of its group: write App(components=[Jobs({d.name!r})])"
             return
-        if not self._settles_after_record(d):
+        if not self._settles_after_record(transaction):
             yield (
                 f"its transaction on broker {d.broker!r} would end a message before its record in {self._jobs.store!r} "
                 "is stored: set `store` and write transactional=True, or keep the records in this broker"

@@ -13,7 +13,6 @@ from streamfw.util.functions import place_of
 from streamfw.vocabulary.declaration import Declaration
 
 from .store_use import StoreUse
-from .transactions import store_of
 
 __all__ = ["Pools"]
 
@@ -31,14 +30,14 @@ class Pools(Component):
         self._brokers, self._store = brokers, store
         self.borrowers: list[tuple[Compiled, str, str, bool]] = []
 
-    def lend(self, d: Declaration, compiled: Compiled) -> Iterator[str]:
+    def lend(self, d: Declaration, database: str | None, compiled: Compiled) -> Iterator[str]:
         """Find the broker of each such parameter, and yield the mistakes. On memory, the value comes from the state."""
         blocking = place_of(d.handler, d.run_in) == "thread"
         for parameter, (kind, marker) in compiled.pools.items():
             named = {name: one for name, one in self._brokers.items() if marker.broker in (None, name)}
             stores = [name for name, one in named.items() if one.offers(SqlStore) and _has_pool(one)]
             data = self._store.name if self._store.has_data_of(d.broker) else None
-            stores = [name for name in (store_of(d), data, d.broker) if name and name in stores][:1] or stores
+            stores = [name for name in (database, data, d.broker) if name and name in stores][:1] or stores
             if marker.blocking != blocking:
                 yield f"parameter {parameter!r}: an `async def` handler takes a Pool, and a `def` handler a SyncPool"
             elif named and all(isinstance(one, SimulatedDatabase) for one in named.values()):

@@ -7,9 +7,8 @@ from typing import Final
 
 import msgspec
 
-from streamfw.broker import Broker, Capabilities
+from streamfw.broker import Broker
 from streamfw.brokerkit.option_errors import near, no_broker
-from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.contracts.limits import RateStore
 from streamfw.contracts.store.marks import MarkStore
 from streamfw.contracts.store.schedules import ScheduleStore
@@ -17,14 +16,17 @@ from streamfw.contracts.store.simulated import SimulatedDatabase
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.store.transactions import Transactions
 from streamfw.contracts.unique import UniqueMessages
+from streamfw.engine.assembly.transaction_plan import (
+    has_own_data,
+    requested_database,
+)
 from streamfw.features.scheduling.schedule import Schedule
 from streamfw.inbox import Inbox
 from streamfw.jobs import Jobs
 from streamfw.outbox.tracked import Tracked
 from streamfw.util.addresses import same_broker
 from streamfw.vocabulary.declaration import Declaration
-
-from .transactions import store_of
+from streamfw.vocabulary.middleware import Middleware
 
 __all__ = ["StoreUse", "store_mistakes"]
 
@@ -62,7 +64,7 @@ class StoreUse:
         unnamed = [one for one in parts if isinstance(one, Inbox | Tracked | Jobs)]
         for one in unnamed:
             one.use_store(None)  # an earlier build may have given it another
-        named = [getattr(one, "store", None) for one in parts] + [store_of(d) for d in declared]
+        named = [getattr(one, "store", None) for one in parts] + [requested_database(d, None) for d in declared]
         if name is not None and name != "default" and name not in named and "default" in brokers:
             store, default = brokers[name], brokers["default"]
             if store.offers(SqlStore) and same_broker(store.address(), default.address()):
@@ -73,10 +75,8 @@ class StoreUse:
         self._inbox: Inbox | None = None
 
     def has_data_of(self, broker: str) -> bool:
-        """Return whether the users of `broker` have their tables in the store. A database that the code names has its
-        own."""
-        own = broker != "default" and broker in self._brokers and self._brokers[broker].offers(SqlStore)
-        return self.name is not None and not own
+        """Return whether the users of `broker` have their tables in the store."""
+        return self.name is not None and not has_own_data(broker, self._brokers)
 
     def placed(self, d: Declaration) -> Declaration:
         """Return periodic work on the store. Its publishers stay on the broker that it had."""
@@ -89,25 +89,14 @@ class StoreUse:
             return msgspec.structs.replace(d, broker=self.name, publishes_on=d.broker)
         return d
 
-    def runs(self, d: Declaration, capabilities: Capabilities) -> bool:
-        """Return whether ``transactional=True`` means a transaction of the store, beside the source."""
-        if self.name is None:
-            return False
-        broker = self._brokers[d.broker]
-        lacks_connection = isinstance(broker, SimulatedDatabase) and not broker.has_test_transaction()
-        if not capabilities.transactions or lacks_connection:
-            return True
-        return d.broker != self.name and self.has_data_of(d.broker) and not isinstance(d.source, QueueTable)
-
-    def in_transaction(self, d: Declaration, middleware: Sequence[object]) -> Declaration:
-        """Return `d` in a transaction of the store. It gets an inbox, unless `middleware` has one in the store."""
+    def with_inbox(self, middleware: Sequence[Middleware]) -> Sequence[Middleware]:
+        """Return `middleware` inside an inbox of the store, unless it has one there."""
         assert self.name is not None
-        d = msgspec.structs.replace(d, transactional=self.name, marked=True)
-        if any(isinstance(one, Inbox) and one.store == self.name for one in middleware):
-            return d
+        if any(isinstance(layer, Inbox) and layer.store == self.name for layer in middleware):
+            return middleware
         if self._inbox is None:
             self._inbox = self.add_inbox(Inbox(self.name))
-        return msgspec.structs.replace(d, inbox=self._inbox)
+        return [self._inbox, *middleware]
 
     def add_inbox(self, inbox: Inbox) -> Inbox:
         """Make an inbox that the code does not mention a component of the app, and return it."""

@@ -1,4 +1,4 @@
-"""Decides where the transaction of a subscriber comes from, and what its handler gets of it."""
+"""Carries out a `TransactionPlan`: finds its ORM, checks the handler against it, and wraps the handler's call."""
 
 from __future__ import annotations
 
@@ -7,8 +7,6 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from importlib.util import find_spec
 from typing import Any
-
-import msgspec
 
 from streamfw.broker import Broker, Connection, Delivery, Source
 from streamfw.brokerkit.option_errors import near
@@ -20,18 +18,21 @@ from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.store.transactions import Transactions, UnitOfWork
 from streamfw.engine.assembly.compiled import Compiled
 from streamfw.engine.assembly.parameters.unit_types import needs_transaction, session_base, sessions_of
+from streamfw.engine.assembly.transaction_plan import (
+    TransactionPlan,
+)
 from streamfw.engine.runtime.calling.transaction import InTransaction
 from streamfw.engine.runtime.state.plan import Sharing
 from streamfw.errors import NeedsTestApp
-from streamfw.inbox import Inbox
+from streamfw.inbox.inbox import transactional_inboxes
 from streamfw.inbox.publishes import once_per_publish
-from streamfw.orm.base import SESSION, Orm, beside_memory, watch_orms
+from streamfw.orm.base import SESSION, Orm, beside_memory
 from streamfw.outcome import ACK, SETTLED
 from streamfw.util.functions import place_of
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.middleware import Call
 
-__all__ = ["TransactionUse", "store_of"]
+__all__ = ["TransactionUse"]
 
 _IF_NOT_INSTALLED = {
     "psycopg": "a Session needs psycopg 3: pip install 'psycopg[binary]'",
@@ -39,11 +40,6 @@ _IF_NOT_INSTALLED = {
     "aiosqlite": "an AsyncSession on SQLite needs aiosqlite: pip install aiosqlite",
 }
 _IN_TESTS = "TestApp(app, transaction=a function that gives an async context manager), or use Postgres (live=True)"
-
-
-def store_of(d: Declaration) -> str | None:
-    """Return the broker in whose transaction a handler runs."""
-    return d.broker if d.transactional is True else d.transactional or None
 
 
 class TransactionUse:
@@ -57,12 +53,11 @@ class TransactionUse:
         self.orms = list(self._given)
         if any(broker.offers(SqlStore) for broker in brokers.values()):
             warn_of_callers()
-        watch_orms()
 
-    def orm_of(self, d: Declaration) -> Orm | None:
-        """Return the ORM on whose connection the transaction of `d` runs."""
-        name = store_of(d) or ""
-        store, kind = self._brokers.get(name), next(iter(sessions_of(d)), None)
+    def orm_of(self, d: Declaration, name: str) -> Orm | None:
+        """Return the ORM on whose connection a transaction of `d` in the database `name` runs."""
+        store = self._brokers.get(name)
+        kind = next(iter(sessions_of(d)), None)
         if store is not None and kind is None and (joining := self._joining_orm(d, name)) is not None:
             return joining
         if store is None or (has_test_transaction(store) if kind else place_of(d.handler, d.run_in) != "thread"):
@@ -95,27 +90,17 @@ class TransactionUse:
         orms.sort(key=lambda orm: orm.store is None)
         return next((orm for base in bases for orm in orms if session_base(orm.session) == base), None)
 
-    def resolved(self, d: Declaration) -> Declaration:
-        """Return `d` with a transaction of the store, if an ORM has the real one and the messages are in memory."""
-        if d.transactional is True and isinstance(self._brokers.get(d.broker), SimulatedDatabase) and self.orm_of(d):
-            return msgspec.structs.replace(d, transactional=d.broker)
-        return d
-
-    def batch_of(self, d: Declaration) -> int | None:
-        """Return `Subscription.batch`. With one, a source does not claim messages in the handlers' transactions."""
-        if d.batch is not None or d.transactional is not True:
-            return d.batch.size if d.batch else None
-        return d.commit.count if d.commit else 1 if d.template or self.orm_of(d) else None
-
-    def store_mistakes(self, d: Declaration) -> Iterator[str]:
+    def store_mistakes(self, d: Declaration, plan: TransactionPlan) -> Iterator[str]:
         """Yield why the store cannot run this handler in a transaction."""
-        if (name := store_of(d)) is None:
+        if (name := plan.database) is None:
             return
-        store, orm, sessions = self._brokers.get(name), self.orm_of(d), sessions_of(d)
+        store = self._brokers.get(name)
+        orm = plan.orm
+        sessions = sessions_of(d)
         uses_orm = bool(orm or sessions)
         if store is None:
             yield f"transactional={name!r}: there is no such broker{near(name, self._brokers)}"
-        elif d.transactional is not True and not store.offers(Transactions):
+        elif not plan.settles and not store.offers(Transactions):
             yield f"transactional={name!r}: that broker has no transactions for others; a database has"
         elif (d.commit or uses_orm) and not _is_database(store):
             what = "commit=" if d.commit else "an ORM"
@@ -133,15 +118,15 @@ class TransactionUse:
         elif orm is not None and orm.driver in _IF_NOT_INSTALLED and find_spec(orm.driver) is None:
             yield _IF_NOT_INSTALLED[orm.driver]
 
-    def parameter_mistakes(self, d: Declaration, compiled: Compiled) -> Iterator[str]:
+    def parameter_mistakes(self, d: Declaration, plan: TransactionPlan, compiled: Compiled) -> Iterator[str]:
         """Yield the parameters that the transaction cannot fill."""
-        store, orm = self._brokers.get(store_of(d) or ""), self.orm_of(d)
-        if store is None:
+        if plan.database is None or (store := self._brokers.get(plan.database)) is None:
             return
+        orm = self.orm_of(d, plan.database)  # `d` may be one case of a switch
         lacks_connection = isinstance(store, SimulatedDatabase) and not store.has_test_transaction()
         takes_connection = compiled.uses_unit and not all(map(session_base, compiled.units.values()))
-        if lacks_connection and takes_connection and d.transactional is not True:
-            how = f"transactional={d.transactional!r}"
+        if lacks_connection and takes_connection and not plan.settles:
+            how = f"transactional={plan.database!r}"
             yield NeedsTestApp(f"{how}: memory has no connection for its handler; say what it gets, {_IN_TESTS}")
         for name, kind in compiled.units.items():
             if kind is not None and not _takes_anything(kind):
@@ -151,32 +136,31 @@ class TransactionUse:
             compiled.names["_session"] = lambda message: SESSION
 
     def around(
-        self, d: Declaration, using: UsingSubscriber, call: Call, source: Callable[[], Source]
+        self, d: Declaration, plan: TransactionPlan, using: UsingSubscriber, call: Call, source: Callable[[], Source]
     ) -> tuple[Call, Sharing | None]:
         """Return `call` in its transaction, if it has one, and the way to share one."""
-        if (name := store_of(d)) is None:
+        if (name := plan.database) is None:
             return call, None
-        orm, is_simulated = self.orm_of(d), isinstance(self._brokers[name], SimulatedDatabase)
+        orm = plan.orm
+        is_simulated = isinstance(self._brokers[name], SimulatedDatabase)
 
         def begin(deliveries: Sequence[Delivery]) -> AbstractAsyncContextManager[UnitOfWork]:
-            if d.transactional is True:
+            if plan.settles:
                 return source().transaction(deliveries)
             unit = Transactions.of(self._connection(name)).transaction()
             return beside_memory(orm, unit) if is_simulated and orm else unit
 
-        inboxes = (one for one in using.middleware if isinstance(one, Inbox) and one.mode_of(using) == "transactional")
-        marks = next((inbox.early_marks(using) for inbox in inboxes), None)
-        if d.transactional is True and marks is None and self._brokers[name].offers(SqlStore):
+        marks = None
+        if plan.deduplication == "inbox":
+            marks = transactional_inboxes(using)[0].early_marks(using)
+        elif plan.deduplication == "stamps":
             call = once_per_publish(call, using, lambda: MarkStore.of(self._connection(name)).marks())
         if orm is not None and orm._joins:
             call = orm._joining(call)
-        after = SETTLED if d.transactional is True else ACK
+        after = SETTLED if plan.settles else ACK
         inside = partial(InTransaction, begin=begin, after=after, marks=marks, lender=orm, where=d.where)
         sharing = Sharing(d.commit.within, lambda each: inside(each, shared=True).call) if d.commit else None
-        # With these, the next message may not begin at once, or its begin would count against this one's timeout.
-        waits = d.batch or d.commit or d.ordered_by or d.limit or d.template or d.timeout or orm
-        chains = d.transactional is True and not waits and self._brokers[name].offers(SqlStore)
-        return inside(call, chains=chains).call, sharing
+        return inside(call, chains=plan.commits == "chained").call, sharing
 
 
 def _is_database(store: Broker) -> bool:

@@ -20,7 +20,9 @@ from streamfw.vocabulary.middleware import Middleware
 __all__ = ["applicable", "for_broadcast"]
 
 
-def for_broadcast(d: Declaration, broker: Broker, findings: Findings) -> tuple[Declaration, Broker]:
+def for_broadcast(
+    d: Declaration, is_transactional: bool, broker: Broker, findings: Findings
+) -> tuple[Declaration, Broker]:
     """Return the declaration and the broker to build with. They change only for a broadcast, whose mistakes are
     reported."""
     if isinstance(d.dead_letter, str) and is_broadcast(d.dead_letter):
@@ -30,10 +32,10 @@ def for_broadcast(d: Declaration, broker: Broker, findings: Findings) -> tuple[D
     if lack := lack_of(broker):
         findings.wrong_subscriber(d, lack)
     why = "a broadcast reaches each process at most once, and keeps no state: remove it, or subscribe to a plain name"
-    findings.wrong_subscriber(d, *(f"{option}: {why}" for option in _options_of_queues(d)))
+    findings.wrong_subscriber(d, *(f"{option}: {why}" for option in _options_of_queues(d, is_transactional)))
     if d.switch is not None and _keeps_message(d.switch.otherwise):
         findings.wrong_subscriber(d, "otherwise=: a broadcast has neither retries nor dead letters: write Drop")
-    d = msgspec.structs.replace(d, attempts=1, dead_letter=None, transactional=False, commit=None)
+    d = msgspec.structs.replace(d, attempts=1, dead_letter=None, commit=None)
     return d, seen_from(d.name, broker)
 
 
@@ -48,9 +50,9 @@ def _keeps_message(otherwise: object) -> bool:
     return is_outcome(otherwise) and otherwise not in (Ack, Drop) and not isinstance(otherwise, Ack | Drop)
 
 
-def _options_of_queues(d: Declaration) -> Iterator[str]:
+def _options_of_queues(d: Declaration, is_transactional: bool) -> Iterator[str]:
     is_given = {
-        "transactional=": bool(d.transactional),
+        "transactional=": is_transactional,
         "group=": d.group is not None,
         "attempts=": d.attempts not in (None, 1),
         "backoff=": d.backoff != Backoff(),

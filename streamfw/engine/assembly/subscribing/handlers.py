@@ -31,16 +31,19 @@ __all__ = ["HandlerCompiler"]
 
 
 class HandlerCompiler:
-    """Makes the innermost call of each subscriber: the handler with its arguments, and the use of its result."""
+    """Makes the innermost call of each subscriber: the handler with its arguments, and the use of its result.
+
+    The argument `database` is that of the handler's transaction, if it has one.
+    """
 
     def __init__(self, services: Services, publishers: PublisherUse, findings: Findings) -> None:
         self._services = services
         self._publishers = publishers
         self._findings = findings
 
-    def compile(self, d: Declaration, decoder: DecoderOfSource) -> Compiled | None:
+    def compile(self, d: Declaration, database: str | None, decoder: DecoderOfSource) -> Compiled | None:
         """Compile a handler and report its mistakes. Return None if its signature cannot be used."""
-        compiled = self._compile_signature(d, decoder)
+        compiled = self._compile_signature(d, database is not None, decoder)
         if compiled is None:
             return None
         for text in compiled.warnings:
@@ -48,9 +51,9 @@ class HandlerCompiler:
         if compiled.uses_unit and is_broadcast(d.name):
             text = "it takes the delivery's transaction, but a broadcast has none: open a session in the handler"
             self._findings.wrong_subscriber(d, text)
-        elif compiled.uses_unit and not d.transactional:
+        elif compiled.uses_unit and database is None:
             self._findings.wrong_subscriber(d, "it takes the delivery's transaction, which needs transactional=True")
-        self._findings.wrong_subscriber(d, *self._services.pools.lend(d, compiled))
+        self._findings.wrong_subscriber(d, *self._services.pools.lend(d, database, compiled))
         self._findings.wrong_subscriber(d, *_state_mistakes(compiled, self._services.app.state_type))
         for parameter, (target, _) in compiled.publishers.items():
             publisher = self._publishers.for_handler(d, target, f"parameter {parameter!r}")
@@ -58,10 +61,10 @@ class HandlerCompiler:
             compiled.bind(parameter, self._publishers.blocking(publisher) if blocks else publisher)
         return compiled
 
-    def check_signature(self, d: Declaration) -> None:
+    def check_signature(self, d: Declaration, database: str | None) -> None:
         """Only report the mistakes in a handler's parameters. This is for a subscriber that cannot be built anyway."""
         for one in d.per_handler():
-            self.compile(one, lambda annotation: lambda body: body)
+            self.compile(one, database, lambda annotation: lambda body: body)
 
     def type_reader_of(self, d: Declaration, decoder: DecoderOfSource) -> TypeReader | None:
         """Return the function that reads a message's type. None: `d` is no switch, or a mistake was reported."""
@@ -79,13 +82,13 @@ class HandlerCompiler:
             self._findings.wrong_subscriber(d, text)
             return None
 
-    def call_of(self, d: Declaration, compiled: Compiled) -> Call:
+    def call_of(self, d: Declaration, compiled: Compiled, database: str | None) -> Call:
         """Return the call that runs the handler in the event loop, a thread or a process.
 
         The call also publishes the handler's result, or sends it as a reply.
         """
         services = self._services
-        uses_orm = services.transactions.orm_of(d) is not None
+        uses_orm = database is not None and services.transactions.orm_of(d, database) is not None
         run_elsewhere(services.offload, d, d.codec or services.app.codec, compiled, uses_orm)
         call = compiled.call
         if d.publishes is not None:
@@ -101,12 +104,12 @@ class HandlerCompiler:
                 call = replying(call, answer)
         return call
 
-    def _compile_signature(self, d: Declaration, decoder: DecoderOfSource) -> Compiled | None:
+    def _compile_signature(self, d: Declaration, is_transactional: bool, decoder: DecoderOfSource) -> Compiled | None:
         app, broker = self._services.app, self._services.brokers.get(d.broker)
         codec = d.codec or app.codec
         if codec_mistake(codec) is not None:  # The check of the options reports that mistake.
             codec = JsonCodec()
-        self._findings.wrong_subscriber(d, *placement_mistakes(d, codec, app.settings))
+        self._findings.wrong_subscriber(d, *placement_mistakes(d, is_transactional, codec, app.settings))
         compile_for = partial(
             compile_call,
             d.handler,
@@ -117,7 +120,7 @@ class HandlerCompiler:
             components=app.components,
             attempts=d.attempts,
             periodic=d.schedule is not None,
-            transactional=bool(d.transactional),
+            transactional=is_transactional,
             dependencies=d.dependencies,
             placeholders=placeholders_in(d.template.name) if d.template else (),
             answers=d.replies_to is not None or (broker is not None and broker.capabilities.replies),

@@ -14,6 +14,9 @@ from streamfw.engine.assembly.compiled import Compiled, Handler
 from streamfw.engine.assembly.placement import actual_place
 from streamfw.engine.assembly.resources.components import handler_layers, telling
 from streamfw.engine.assembly.resources.transactions import TransactionUse
+from streamfw.engine.assembly.transaction_plan import (
+    TransactionPlan,
+)
 from streamfw.engine.publishing.path import PublishPath
 from streamfw.engine.runtime.calling.repeats import undoing_failed_calls
 from streamfw.engine.runtime.calling.second_look import looking, refusable
@@ -43,6 +46,7 @@ __all__ = ["layered"]
 
 def layered(
     d: Declaration,
+    transaction: TransactionPlan,
     using: UsingSubscriber,
     call: Call,
     compiled: Compiled,
@@ -62,6 +66,7 @@ def layered(
     The subscription of a template shares the compiled handlers, the durations and the names of spans with its `model`.
     """
     subscription = using.subscription
+    is_transactional = transaction.database is not None
     log = SubscriberLog(d.where, subscription)
     # A relay reports its own failures, and the subscribers decide what expiry means.
     is_relay = any(isinstance(layer, Relay) for layer in d.middleware)
@@ -83,14 +88,14 @@ def layered(
     if has_middleware and d.batch is not None:
         layers.insert(0, repeating_undone)
     recorder = None if keeper is None else _add_recorder(layers, d, using, handlers, keeper)
-    if d.transactional:
+    if is_transactional:
         layers = undoing_failed_calls(layers)
 
     call = _composed(call, layers, d, compiled, has_middleware)
-    may_wait = layers or compiled.components or d.transactional or d.task_per_message or limiter is not None
+    may_wait = layers or compiled.components or is_transactional or d.task_per_message or limiter is not None
     if may_wait or d.template or any(map(_looks_by_itself, handlers)):
         call = _with_second_look(call, handlers if model is None else ())
-    if not d.transactional and any(isinstance(one, Inbox | Tracked) for one in using.middleware):
+    if not is_transactional and any(isinstance(one, Inbox | Tracked) for one in using.middleware):
         call = with_steps_after_verdict(call)
     if d.task_per_message:
         call = in_a_task(call)
@@ -101,7 +106,7 @@ def layered(
     around, durations = app.observation.around_handler(facts, d.durations, None if model is None else model.durations)
 
     def make_plan(source: Callable[[], Source]) -> Plan:
-        inside, sharing = transactions.around(d, using, call, source)
+        inside, sharing = transactions.around(d, transaction, using, call, source)
         whole = log.each(around(inside))
         if d.letters_of is not None:
             whole = always_restoring(whole)
@@ -122,7 +127,7 @@ def layered(
             workers=d.workers,
             batch=Batch(d.commit.count) if d.commit else d.batch,
             has_middleware=has_middleware,
-            transactional=bool(d.transactional),
+            transactional=is_transactional,
             sharing=sharing,
             decode=compiled.decode,
             timeout=d.timeout,
@@ -159,12 +164,12 @@ def _add_recorder(
 ) -> JobRecorder:
     """Return the recorder of a subscriber's jobs, and insert its steps into `layers`."""
     # An inbox without a transaction marks a message before its settlement, so the result is stored before that.
-    inside_inbox = [n for n, one in enumerate(using.middleware, 1) if isinstance(one, Inbox) and not d.transactional]
+    inside_inbox = [n for n, one in enumerate(using.middleware, 1) if isinstance(one, Inbox) and not using.store]
     publishes = any(handler.declaration.publishes is not None for handler in handlers)
     recorder = JobRecorder(keeper, using, bool(inside_inbox), publishes=publishes)
     if d.batch is None:
         layers.insert(max(inside_inbox, default=0), recorder.keep_result)
-    if d.transactional or inside_inbox:
+    if using.store or inside_inbox:
         layers.insert(0, recorder.store_success)
     return recorder
 

@@ -15,7 +15,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from hashlib import blake2b
-from typing import Final, get_args, get_origin
+from typing import Final, cast, get_args, get_origin
 
 import msgspec
 
@@ -51,8 +51,8 @@ def waiting_name(d: Declaration, group: str) -> str | None:
     return f"{ON_DEAD_LETTER}{word}.{d.name}"
 
 
-def letter_handler_of(d: Declaration, group: str) -> Declaration | None:
-    """Return the letter handler of a configured subscriber, still without a transaction and middleware."""
+def letter_handler_of(d: Declaration, group: str, database: str | None = None) -> Declaration | None:
+    """Return the letter handler of a subscriber whose transaction is in `database`, still without middleware."""
     name = waiting_name(d, group)
     if name is None or d.on_dead_letter is None:
         return None
@@ -67,6 +67,7 @@ def letter_handler_of(d: Declaration, group: str) -> Declaration | None:
         timeout=d.timeout,
         codec=ROWS if _has_rows(d.source) else d.codec,
         dependencies=d.dependencies if d.batch is None else (),
+        transactional=database or False,
         task_per_message=d.task_per_message,
         durations=d.durations,
         letters_of=d,
@@ -77,13 +78,13 @@ def letter_handler_of(d: Declaration, group: str) -> Declaration | None:
 def inheriting(
     d: Declaration,
     failing: BuiltSubscriber,
-    middleware: Sequence[Middleware],
     brokers: Mapping[str, Broker],
     store: StoreUse,
     findings: Findings,
-) -> Declaration:
-    """Return a letter handler with the transaction and the `middleware` of the `failing` subscriber, and an inbox."""
-    database = failing.using.store
+) -> Declaration | None:
+    """Return a letter handler with the middleware of the `failing` subscriber, and an inbox. None after a mistake."""
+    database = failing.transaction.database
+    middleware = cast("Sequence[Middleware]", failing.using.middleware)
     layers = [layer for layer in middleware if _fits_letters(layer, failing.declaration)]
     has_inbox = any(isinstance(layer, Inbox) and database in (None, layer.store) for layer in layers)
     if not has_inbox:
@@ -96,8 +97,8 @@ def inheriting(
             findings.warn(f"{failing.declaration.where}: on_dead_letter: {lack}{SET_STORE}")
         else:
             findings.wrong_subscriber(failing.declaration, f"on_dead_letter: {lack}{SET_STORE}")
-            return d
-    return msgspec.structs.replace(d, middleware=layers, transactional=database or False, marked=database is not None)
+            return None
+    return msgspec.structs.replace(d, middleware=layers)
 
 
 def _fits_letters(layer: Middleware, failing: Declaration) -> bool:

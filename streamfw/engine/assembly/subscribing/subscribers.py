@@ -27,8 +27,12 @@ from streamfw.engine.assembly.resources.brokers import system_of
 from streamfw.engine.assembly.resources.components import each_inbox_once
 from streamfw.engine.assembly.resources.job_use import is_finished
 from streamfw.engine.assembly.resources.services import Services
-from streamfw.engine.assembly.resources.transactions import store_of
 from streamfw.engine.assembly.selection import Selection, short_name
+from streamfw.engine.assembly.transaction_plan import (
+    TransactionPlan,
+    plan_transaction,
+    requested_database,
+)
 from streamfw.features.limits.crew import Crew
 from streamfw.features.limits.keepers import LimitUse, shared_limits
 from streamfw.features.limits.limiter import Limiter
@@ -58,6 +62,7 @@ class _Resolved(NamedTuple):
     declaration: Declaration
     subscription: Subscription
     capabilities: Capabilities
+    transaction: TransactionPlan
     limits: LimitUse
     limiter: Limiter | None
 
@@ -95,12 +100,10 @@ class SubscriberBuilder:
         if built is None:
             return
         yield built
-        d = letter_handler_of(built.declaration, built.subscription.group)
-        if d is None:
-            return
-        middleware = self._middleware_of(built.declaration)
-        d = inheriting(d, built, middleware, self._services.brokers, self._services.store, self._findings)
-        if (for_letters := self._build(d)) is not None:
+        d = letter_handler_of(built.declaration, built.subscription.group, built.transaction.database)
+        if d is not None:
+            d = inheriting(d, built, self._services.brokers, self._services.store, self._findings)
+        if d is not None and (for_letters := self._build(d)) is not None:
             self._findings.wrong_subscriber(d, *batch_mistakes(built, for_letters))
             yield for_letters
 
@@ -109,8 +112,9 @@ class SubscriberBuilder:
         services, findings = self._services, self._findings
         errors_before = len(findings.errors)
         d = self._selection.checked(declared)
+        requested = requested_database(d, self._selection.transactional(d))
         if d.switch is not None:
-            check_switch(d, d.switch, findings)
+            check_switch(d, d.switch, requested is not None, findings)
         if isinstance(d.source, Schedule):
             findings.wrong_subscriber(d, *schedule_mistakes(d.source, d.broker, services.brokers))
             findings.warn(*(f"{d.where}: {text}" for text in d.source.warnings()))
@@ -118,32 +122,33 @@ class SubscriberBuilder:
             d = as_subscriber(d, d.source, self.schedules[-1].name)
         broker = self._broker_of(d)
         if broker is None or len(findings.errors) > errors_before:
-            self._handlers.check_signature(d)
+            self._handlers.check_signature(d, requested)
             return None
-        d, broker = for_broadcast(d, broker, findings)
-        resolved = self._resolve(d, broker, names_broker=isinstance(declared.transactional, str))
+        d, broker = for_broadcast(d, requested is not None, broker, findings)
+        resolved = self._resolve(d, broker)
         d = resolved.declaration
+        transaction = resolved.transaction
         checked = sample_of(resolved.subscription) if d.template else resolved.subscription
         findings.wrong_subscriber(
             d,
-            *unhonoured(d, resolved.capabilities, broker),
+            *unhonoured(d, transaction, resolved.capabilities, broker),
             *resolved.limits.mistakes(),
-            *services.transactions.store_mistakes(d),
+            *services.transactions.store_mistakes(d, transaction),
             *with_wildcard_advice(d, broker, with_source_advice(d.source, broker.mistakes(checked))),
         )
         decoder = partial(_decoder_of_source, broker, resolved.subscription)
         read_type = self._handlers.type_reader_of(d, decoder)
-        handlers = list(self._compile(d, decoder))
+        handlers = list(self._compile(d, transaction, decoder))
         if len(findings.errors) > errors_before:
             return None
-        findings.warn(*_warnings(d), *letter_warnings(d))
-        findings.warn(*(text for one in handlers for text in handler_warnings(*one)))
+        findings.warn(*_warnings(d, transaction), *letter_warnings(d))
+        findings.warn(*(text for one in handlers for text in handler_warnings(*one, transaction)))
         for warning in capability_warnings(broker, resolved.capabilities):
             if warning not in findings.warnings:  # once for all subscribers of the broker
                 findings.warn(warning)
         if d.handler not in services.relays and d.letters_of is None:
             findings.warn(*wildcard_warnings(d, broker))
-        calls = _Calls([self._handlers.call_of(*one) for one in handlers], read_type)
+        calls = _Calls([self._handlers.call_of(*one, transaction.database) for one in handlers], read_type)
         built = self._assemble(resolved, handlers, calls)
         if d.template is not None:
             findings.wrong_subscriber(d, *model_mistakes(built, d.template, services))
@@ -177,11 +182,11 @@ class SubscriberBuilder:
         limits = LimitUse(d, model.capabilities, services.brokers, services.store.name)
         limiter = limits.limiter(services.app.connection, self._shared_limits) or Limiter(())
         limiter.join(crew)
-        draft = SubscriptionDraft(d, services)
+        draft = SubscriptionDraft(d, services, model.transaction)
         draft.set_limits(d, limiter)
 
         handlers = [Handler(case, one.compiled) for case, one in zip(d.per_handler(), model.handlers, strict=True)]
-        resolved = _Resolved(d, draft.subscription, model.capabilities, limits, limiter)
+        resolved = _Resolved(d, draft.subscription, model.capabilities, model.transaction, limits, limiter)
         built = self._assemble(resolved, handlers, calls, model)
         built.values = values
         built.paused_here = model.paused_here
@@ -195,13 +200,12 @@ class SubscriberBuilder:
         Nothing is reported, because the mistakes of such a subscriber must not keep the others from running.
         """
         d = self._selection.configured(declared)
-        if option_mistakes(d) or d.broker not in self._services.brokers:
+        if option_mistakes(d, self._selection.transactional(d)) or d.broker not in self._services.brokers:
             return
         if isinstance(d.source, Schedule):
             d = msgspec.structs.replace(d, source=self.schedule_of(d, d.source).name)
         # Only the group matters here, and a transaction does not change the group. So the transaction is left out: the
         # broker might refuse it, although the app's store would supply it.
-        d = msgspec.structs.replace(d, transactional=False, commit=None)
         subscription = SubscriptionDraft(d, self._services).subscription
         unusable = "; ".join(self._services.brokers[d.broker].mistakes(subscription)) or None
         if not self._selection.is_enabled(d.letters_of or d):
@@ -222,20 +226,23 @@ class SubscriberBuilder:
             self._findings.unknown_broker(d.where, name, self._services.brokers)
         return self._services.brokers.get(name)
 
-    def _resolve(self, d: Declaration, broker: Broker, names_broker: bool) -> _Resolved:
-        """Decide on which broker the transaction runs, and how the limits are enforced.
-
-        `names_broker` says that the code gives ``transactional=`` a broker's name. The transaction then stays on that
-        broker, and is never moved to the app's store.
-        """
+    def _resolve(self, d: Declaration, broker: Broker) -> _Resolved:
+        """Plan the transaction, and decide how the limits are enforced."""
         services = self._services
+        setting = self._selection.transactional(d)
         draft = SubscriptionDraft(d, services)
         subscription = draft.subscription
-        capabilities = broker.capabilities_of(subscription)
-        if d.transactional is True and not names_broker and services.store.runs(d, capabilities):
-            d = services.store.in_transaction(d, self._middleware_of(d))
-        d = services.transactions.resolved(d)
-        draft.set_transaction(d)
+        subscription.transactional = requested_database(d, setting) == d.broker  # capabilities may depend on that
+        transaction = plan_transaction(
+            d,
+            setting,
+            broker.capabilities_of(subscription),
+            services.brokers,
+            services.store.name,
+            self._middleware_of(d),
+            partial(services.transactions.orm_of, d),
+        )
+        draft.set_transaction(d, transaction)
 
         limits = LimitUse(d, broker.capabilities_of(subscription), services.brokers, services.store.name)
         d = msgspec.structs.replace(d, workers=limits.useful_workers(d.workers))
@@ -243,12 +250,7 @@ class SubscriberBuilder:
         draft.set_limits(d, limiter)
 
         self._check_queue(d, subscription, broker.queue_of(subscription))
-        capabilities = broker.capabilities_of(subscription)
-        if d.transactional is True and names_broker and not capabilities.transactions:
-            # This source cannot settle a message in a transaction, but its broker has one for the handler's writes.
-            d = msgspec.structs.replace(d, transactional=d.broker)
-            draft.set_transaction(d)
-        return _Resolved(d, subscription, capabilities, limits, limiter)
+        return _Resolved(d, subscription, broker.capabilities_of(subscription), transaction, limits, limiter)
 
     def _check_queue(self, d: Declaration, subscription: Subscription, queue: Hashable) -> None:
         """Refuse two groups that read from one queue. They would share its messages, although each should get all."""
@@ -260,26 +262,27 @@ class SubscriberBuilder:
                 f"{subscription.group!r}; each message would reach one of them by chance: give each a queue of its own",
             )
 
-    def _middleware_of(self, d: Declaration) -> Sequence[Middleware]:
+    def _middleware_of(self, d: Declaration, requires_inbox: bool = False) -> Sequence[Middleware]:
         """Return the middleware of a subscriber, the outermost first. The outbox's relays do not get the app's,
         and a letter handler has inherited it."""
         if d.handler in self._services.relays or d.letters_of is not None:
             return d.middleware
-        inbox = [d.inbox] if d.inbox else []
-        return each_inbox_once((*inbox, *applicable(d, self._services.app.middleware), *d.middleware))
+        middleware = each_inbox_once((*applicable(d, self._services.app.middleware), *d.middleware))
+        return self._services.store.with_inbox(middleware) if requires_inbox else middleware
 
-    def _compile(self, subscriber: Declaration, decoder: DecoderOfSource) -> Iterator[Handler]:
+    def _compile(self, subscriber: Declaration, plan: TransactionPlan, decoder: DecoderOfSource) -> Iterator[Handler]:
         """Yield the handlers whose signatures can be used, and report the mistakes of all."""
         for d in subscriber.per_handler():
-            if (compiled := self._handlers.compile(d, decoder)) is not None:
-                self._findings.wrong_subscriber(d, *self._services.jobs.subscriber_mistakes(d, compiled))
-                self._findings.wrong_subscriber(d, *self._services.transactions.parameter_mistakes(d, compiled))
+            if (compiled := self._handlers.compile(d, plan.database, decoder)) is not None:
+                self._findings.wrong_subscriber(d, *self._services.jobs.subscriber_mistakes(d, plan, compiled))
+                self._findings.wrong_subscriber(d, *self._services.transactions.parameter_mistakes(d, plan, compiled))
                 yield Handler(d, compiled)
 
     def _assemble(
         self, resolved: _Resolved, handlers: Sequence[Handler], inner: _Calls, model: BuiltSubscriber | None = None
     ) -> BuiltSubscriber:
         d, services = resolved.declaration, self._services
+        transaction = resolved.transaction
         calls, read_type = inner
         if d.switch is None or read_type is None:
             switching = None
@@ -294,13 +297,14 @@ class SubscriberBuilder:
             broker=d.broker,
             subscription=resolved.subscription,
             capabilities=resolved.capabilities,
-            store=store_of(d),
+            store=transaction.database,
             app=services.app.settings.name,
-            middleware=tuple(self._middleware_of(d)),
-            marked=d.marked,
+            middleware=tuple(self._middleware_of(d, transaction.requires_inbox)),
+            marked=transaction.requires_inbox,
         )
         make_plan, durations = layered(
             d,
+            transaction,
             using,
             call,
             compiled,
@@ -310,7 +314,7 @@ class SubscriberBuilder:
             services.transactions,
             services.paths[d.broker],
             system_of(services.brokers[d.broker]),
-            None if d.letters_of or d.template else services.jobs.keeper_of(d, compiled),
+            None if d.letters_of or d.template else services.jobs.keeper_of(d, transaction, compiled),
             _stores_attempts(services.brokers[d.broker], resolved.subscription),
             watches_of(d, services.declared, self._selection),
             model,
@@ -320,6 +324,7 @@ class SubscriberBuilder:
             broker=d.broker,
             subscription=resolved.subscription,
             capabilities=resolved.capabilities,
+            transaction=transaction,
             compiled=compiled,
             handlers=handlers,
             switching=switching,
@@ -352,7 +357,9 @@ def _decoder_of_source(broker: Broker, subscription: Subscription, annotation: o
     return own
 
 
-def _warnings(d: Declaration) -> Iterator[str]:
+def _warnings(d: Declaration, transaction: TransactionPlan) -> Iterator[str]:
+    if transaction.warning is not None:
+        yield transaction.warning
     if d.max_age is not None and isinstance(d.source, QueueTable) and d.source.due:
         yield (
             f"{d.where}: max_age= counts from the column {d.source.created!r}, not from {d.source.due!r}, which "
@@ -365,7 +372,7 @@ def _supplied_by(store: str | None, resolved: _Resolved) -> Iterator[str]:
     if store is None:
         return
     d, source = resolved.declaration, resolved.subscription.source
-    if d.marked and d.transactional == store:
+    if resolved.transaction.requires_inbox and resolved.transaction.database == store:
         yield "transaction"
     if d.schedule is not None and d.publishes_on not in (None, d.broker):
         yield "schedule"

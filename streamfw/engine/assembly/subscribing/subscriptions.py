@@ -5,6 +5,10 @@ from __future__ import annotations
 from streamfw.broker import Subscription
 from streamfw.contracts.store_backed import StoreBackedSource
 from streamfw.engine.assembly.resources.services import Services
+from streamfw.engine.assembly.transaction_plan import (
+    NO_TRANSACTION,
+    TransactionPlan,
+)
 from streamfw.features.limits.limiter import Limiter
 from streamfw.vocabulary.declaration import Declaration
 
@@ -20,12 +24,11 @@ class SubscriptionDraft:
     and how the limits are enforced. So the subscription begins with the declared options, and each decision amends it.
     """
 
-    def __init__(self, d: Declaration, services: Services) -> None:
+    def __init__(self, d: Declaration, services: Services, transaction: TransactionPlan = NO_TRANSACTION) -> None:
         app = services.app
         source = d.source
         if isinstance(source, StoreBackedSource):
             source = source.for_app(services.brokers, app.connection, d.broker, services.store.name)
-        self._transactions = services.transactions
         group = d.group if d.group is not None else app.settings.name
         if d.template and d.letters_of is None and services.brokers[d.broker].capabilities.settlement == "positional":
             # In Kafka, each member that joins or leaves interrupts its whole group. This form is stored.
@@ -44,17 +47,15 @@ class SubscriptionDraft:
             member=services.member,
             retries_hold_key=d.retries_hold_key,
         )
-        self.set_transaction(d)
+        self.set_transaction(d, transaction)
         self.set_limits(d, None)
 
-    def set_transaction(self, d: Declaration) -> None:
-        """Amend the subscription for the transaction that `d` has now."""
-        settles_message = d.transactional is True
-        self.subscription.transactional = settles_message
-        self.subscription.batch = self._transactions.batch_of(d)
-        self.subscription.begins_apart = settles_message and bool(
-            d.commit or d.template or self._transactions.orm_of(d)
-        )
+    def set_transaction(self, d: Declaration, transaction: TransactionPlan) -> None:
+        """Amend the subscription for a transaction. A source with a `batch` claims outside of that transaction."""
+        begins_apart = transaction.settles and bool(transaction.commits == "shared" or d.template or transaction.orm)
+        self.subscription.transactional = transaction.settles
+        self.subscription.begins_apart = begins_apart
+        self.subscription.batch = _messages_per_worker(d) if d.batch or begins_apart else None
 
     def set_limits(self, d: Declaration, limiter: Limiter | None) -> None:
         """Amend the subscription for the workers that `d` has now, and for the limits that its source must keep."""

@@ -157,7 +157,8 @@ def assert_runs_with(one, options):
     plan = one.make_plan(lambda: None)
     replaced = {"codec"} if one.declaration.schedule else set()  # a firing is always JSON
     for handler in one.handlers:
-        assert_same(handler.declaration, options, options.keys() - replaced)
+        assert_same(handler.declaration, options, options.keys() - replaced - {"transactional"})
+    assert one.transaction.database == (options["broker"] if options["transactional"] else None)
     assert_same(plan, options, OF_PLAN.split())
     assert_same(plan.policy._options, options, ["attempts", "backoff"])
     assert_same(one.subscription, options, OF_SUBSCRIPTION.split())

@@ -1,0 +1,176 @@
+"""Decides in which database a handler writes, and what stops a duplicate. `plan_transaction` has the table."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final, Literal
+
+import msgspec
+
+from streamfw.broker import Broker, Capabilities
+from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.contracts.broadcasts import is_broadcast
+from streamfw.contracts.store.simulated import SimulatedDatabase, has_test_transaction
+from streamfw.contracts.store.sql import SqlStore
+from streamfw.inbox import Inbox
+from streamfw.orm.base import Orm
+from streamfw.vocabulary.declaration import Declaration
+
+from .parameters.unit_types import needs_transaction
+
+__all__ = ["NO_TRANSACTION", "TransactionPlan", "has_own_data", "plan_transaction", "requested_database"]
+
+
+class TransactionPlan(msgspec.Struct, frozen=True, kw_only=True):
+    """The transaction of one subscriber.
+
+    - `database`: the name of the broker in whose transaction the handler runs. None: it has no transaction.
+    - `settles`: the commit also acknowledges the message, so the broker cannot redeliver a committed message.
+      Otherwise the acknowledgement follows the commit, and a crash between the two redelivers the message.
+    - `deduplication`: what the transaction stores in order to skip duplicates. ``"inbox"`` marks the message id, which
+      stops redeliveries and repeated publishes. ``"stamps"`` only stops the copies that an outbox or `Tracked` resends.
+    - `requires_inbox`: the build adds an inbox in `database`, unless the middleware has one there. Either inbox writes
+      its marks in the transaction, whatever its ``mode=``.
+    - `commits`: ``"shared"`` by several messages, or ``"chained"``, where a commit may begin the transaction of the
+      next message in the same round trip.
+    - `orm`: the ORM on whose connection the transaction runs.
+    - `setting`: ``transactional`` in the configuration. `warning`: says that it contradicts the code.
+    """
+
+    database: str | None = None
+    settles: bool = False
+    deduplication: Literal["inbox", "stamps"] | None = None
+    requires_inbox: bool = False
+    commits: Literal["separate", "shared", "chained"] = "separate"
+    orm: Orm | None = None
+    setting: bool | None = None
+    warning: str | None = None
+
+
+NO_TRANSACTION: Final = TransactionPlan()
+
+
+def plan_transaction(
+    d: Declaration,
+    setting: bool | None,
+    capabilities: Capabilities,
+    brokers: Mapping[str, Broker],
+    store: str | None,
+    middleware: Sequence[object],
+    orm_in: Callable[[str], Orm | None],
+) -> TransactionPlan:
+    """Return the plan for a subscriber, without I/O. `capabilities` are those of its source.
+
+    "Own" is the broker that the subscriber reads from. A source *can settle* in a transaction if it is a queue or table
+    of a database, or a topic of Kafka. RabbitMQ, Redis, NATS, the WAL and `Shared` cannot. The first match applies:
+
+        transactional=   situation                                    database   settles   deduplication
+        --------------   ------------------------------------------   --------   -------   -------------
+        False                                                         none       no        none
+        True             no store, and the source cannot settle       (the build fails)
+        True             no store                                     own        yes       stamps
+        True             the source cannot settle                     store      no        inbox
+        True             own is the store, or a database that is
+                         not "default", or the source is a QueueTable own        yes       stamps
+        True             any other source, such as Kafka              store      no        inbox
+        own's name       the source can settle                        own        yes       stamps
+        any name         also the name of the store                   that one   no        none
+
+    - An `Inbox` of that database in the middleware turns "stamps" and "none" into "inbox", unless its mode is "done" or
+      "claim". Other inboxes skip duplicates too, but write their marks after the commit.
+    - Kafka's own transaction covers only offsets and publishes to Kafka, and has no stamps.
+    - If the store and "default" are one database, and the code never names the store, then `store` is "default".
+    - The handler in ``on_dead_letter=`` gets the database of its subscriber and an inbox, and never settles.
+
+    The `setting` overrides the option. But ``true`` beside a name in the code chooses these rows:
+
+        name in the code   rows          warning
+        ----------------   -----------   -------
+        own's name         own's name    no
+        the store's name   True          yes
+        another name       own's name    yes
+    """
+    database = requested_database(d, setting)
+    if database is None or is_broadcast(d.name):
+        return TransactionPlan(setting=setting)
+
+    has_name = isinstance(d.transactional, str)
+    overrides_name = has_name and d.transactional != database
+    counts_as_true = not has_name or (overrides_name and d.transactional == store)
+    requires_inbox = d.letters_of is not None
+    if counts_as_true and store is not None and _belongs_in_store(d, capabilities, brokers, store):
+        database = store
+        requires_inbox = True
+
+    orm = orm_in(database)
+    if requires_inbox or database != d.broker:
+        settles = False
+    elif orm is not None and isinstance(brokers[database], SimulatedDatabase):
+        settles = False  # the ORM has a real database, but the messages are in memory
+    else:
+        settles = counts_as_true or capabilities.transactions  # `unhonoured` refuses True if the source cannot settle
+    settles_in_sql = settles and brokers[database].offers(SqlStore)
+
+    deduplication: Literal["inbox", "stamps"] | None = None
+    if requires_inbox or _has_transactional_inbox(middleware, database):
+        deduplication = "inbox"
+    elif settles_in_sql:
+        deduplication = "stamps"
+
+    return TransactionPlan(
+        database=database,
+        settles=settles,
+        deduplication=deduplication,
+        requires_inbox=requires_inbox,
+        commits=_commits(d, can_chain=settles_in_sql and orm is None),
+        orm=orm,
+        setting=setting,
+        warning=_override_warning(d, database, requires_inbox) if overrides_name else None,
+    )
+
+
+def requested_database(d: Declaration, setting: bool | None) -> str | None:
+    """Return the database that the option and the setting ask for, before the store is considered."""
+    option = d.transactional
+    if setting is not None:
+        option = setting
+    elif d.switch is not None and not d.switch.sets_transactional and not is_broadcast(d.name):
+        option = any(map(needs_transaction, d.per_handler()))  # a case takes a session or a connection
+    if option is True:
+        return str(d.broker)
+    return option or None
+
+
+def has_own_data(broker: str, brokers: Mapping[str, Broker]) -> bool:
+    """Return whether `broker` is a database that the code names. Its handlers' tables are there, not in the store."""
+    return broker != "default" and broker in brokers and brokers[broker].offers(SqlStore)
+
+
+def _belongs_in_store(d: Declaration, capabilities: Capabilities, brokers: Mapping[str, Broker], store: str) -> bool:
+    own = brokers[d.broker]
+    lacks_connection = isinstance(own, SimulatedDatabase) and not has_test_transaction(own)
+    if not capabilities.transactions or lacks_connection:
+        return True
+    is_beside_its_data = d.broker == store or has_own_data(d.broker, brokers) or isinstance(d.source, QueueTable)
+    return not is_beside_its_data
+
+
+def _has_transactional_inbox(middleware: Sequence[object], database: str) -> bool:
+    inboxes = [layer for layer in middleware if isinstance(layer, Inbox)]
+    return any(inbox._mode_among(middleware, database, is_required=False) == "transactional" for inbox in inboxes)
+
+
+def _commits(d: Declaration, can_chain: bool) -> Literal["separate", "shared", "chained"]:
+    if d.commit:
+        return "shared"
+    # With these, the next message may not begin at once, or its begin would count against this one's timeout.
+    next_may_wait = d.batch or d.ordered_by or d.limit or d.template or d.timeout
+    return "chained" if can_chain and not next_may_wait else "separate"
+
+
+def _override_warning(d: Declaration, database: str, has_inbox: bool) -> str:
+    place = f"the store {database!r}, with an inbox" if has_inbox else f"{database!r}, the broker of its messages"
+    return (
+        f"{d.where}: transactional = true in the configuration overrides transactional={d.transactional!r} in the "
+        f"code, so the handler writes in {place}: remove one of the two"
+    )
