@@ -129,13 +129,21 @@ _WORDS: Final = {
     90: "PRODUCER_FENCED, a newer producer took our place",
 }
 
+# Retriable by the protocol, but not for aiokafka: REPLICA_NOT_AVAILABLE, NETWORK_EXCEPTION, FENCED_LEADER_EPOCH,
+# UNKNOWN_LEADER_EPOCH and OFFSET_NOT_AVAILABLE. A node answers with them while a partition gets another leader.
+_RETRIABLE: Final = frozenset({9, 13, 74, 75, 78})
+
 
 def response_error(code: int, said: str | None = None) -> kafka.KafkaError:
     """Return the error for a response's error code, with the server's message."""
     kind = kafka.kafka_errors.get(code)
-    if kind is not None:
-        return kind(said) if said else kind()
-    return kafka.KafkaError(f"{said or 'refused'} ({_WORDS.get(code, 'unknown to aiokafka')}, error {code})")
+    if kind is None:
+        error = kafka.KafkaError(f"{said or 'refused'} ({_WORDS.get(code, 'unknown to aiokafka')}, error {code})")
+    else:
+        error = kind(said) if said else kind()
+    if code in _RETRIABLE:
+        error.retriable = True
+    return error
 
 
 def concerns_message(error: BrokerError) -> bool:

@@ -17,7 +17,6 @@ if hasattr(api, "RequestStruct"):
     }
     _ASKING = {
         "aiokafka.protocol.group:JoinGroupRequest": "_group_protocols",
-        "aiokafka.protocol.metadata:MetadataRequest": "_topics",
     }
 else:  # aiokafka 0.12
     _SENDING = {"aiokafka.conn:VersionInfo": "_versions"}
@@ -37,8 +36,8 @@ CONNECTING = PrivateParts(
 
 _CLIENT = {
     **_ASKING,
-    "aiokafka.client:AIOKafkaClient": "_conns _get_conn _get_conn_lock _md_synchronizer _metadata_update "
-    "_on_connection_closed _request_timeout_ms _sync_task bootstrap cluster force_metadata_update send",
+    "aiokafka.client:AIOKafkaClient": "_conns _get_conn _md_synchronizer _metadata_update "
+    "_on_connection_closed _request_timeout_ms _sync_task add_topic bootstrap cluster force_metadata_update send",
 }
 
 CONSUMING = PrivateParts(
@@ -56,8 +55,7 @@ CONSUMING = PrivateParts(
         "_isolation_level _records next_fetch_offset",
         "aiokafka.consumer.group_coordinator:GroupCoordinator": "_commit_refresh_task _coordination_task "
         "_do_commit_offsets _do_heartbeat _heartbeat_task _lookup_assignor _send_req check_errors coordinator_dead "
-        "coordinator_id ensure_coordinator_known fetch_committed_offsets generation group_id member_id "
-        "request_rejoin",
+        "coordinator_id ensure_coordinator_known generation group_id member_id request_rejoin",
         "aiokafka.consumer.subscription_state:SubscriptionState": "_last_fetch_ended abort_waiters subscription topics",
         "aiokafka.consumer.subscription_state:Subscription": "assignment",
         "aiokafka.consumer.subscription_state:Assignment": "state_value tps",

@@ -56,7 +56,6 @@ from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.errors import response_error, translated
 from streamfw_kafka.protocol.clients import throttled, use_links
 from streamfw_kafka.protocol.finished import TEXTS
-from streamfw_kafka.protocol.group_consumer import forbid_creation
 from streamfw_kafka.protocol.link import quota_text
 from streamfw_kafka.protocol.records import KEY_HASHES
 from streamfw_kafka.protocol.requests import FindCoordinatorRequest, InitProducerIdRequest
@@ -131,7 +130,7 @@ class Transactions:
             **client_arguments(settings),
         )
         use_links(producer.client, self.cluster.nodes)
-        forbid_creation(producer.client)
+        producer.client.add_topic(tp.topic)  # a client without any topic asks for all of them
         try:
             async with asyncio.timeout(START):
                 await producer.start()

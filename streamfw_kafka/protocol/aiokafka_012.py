@@ -119,8 +119,3 @@ def protocols_of(join: Any) -> list[tuple[str, bytes]]:
     """See `requests`."""
     join.group_protocols = protocols = list(join.group_protocols)
     return protocols
-
-
-def without_creation(request: Any) -> object:
-    """See `requests`. The client would use version 1, which always creates topics."""
-    return metadata.MetadataRequest_v4(request.topics, False)

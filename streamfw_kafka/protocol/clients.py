@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Final
+from collections import defaultdict
+from collections.abc import Collection
+from typing import Any, Final
 
 from aiokafka.client import AIOKafkaClient, ConnectionGroup
+from aiokafka.cluster import ClusterMetadata
 from aiokafka.errors import StaleMetadata
 
+from streamfw.errors import BrokerError
 from streamfw_kafka.errors import DRIVER_ERRORS, LoginFailed
 
 from .buffers import separate_formats
 from .link import Link
 from .nodes import Nodes
 from .quiet import quieten
-from .requests import adapt
+from .requests import MetadataRequest, adapt
 
 __all__ = ["throttled", "use_links"]
 
@@ -30,37 +34,88 @@ def throttled(client: AIOKafkaClient) -> float:
 
 
 def use_links(client: AIOKafkaClient, nodes: Nodes) -> None:
-    """Replace the two methods that connect, in a client that has not started. Its start then raises a `BrokerError`
-    with the reason, where aiokafka says "unable to bootstrap"."""
+    """Replace the methods that connect and that ask for metadata, in a client that has not started. Its start then
+    raises a `BrokerError` with the reason, where aiokafka says "unable to bootstrap"."""
+    adapt(client)
+    separate_formats(client)
+    quieten(client)
+    network = _Network(client, nodes)
+    client.bootstrap = network.bootstrap
+    client._get_conn = network.link_to
+    client._metadata_update = network.update_metadata
 
-    async def bootstrap() -> None:
-        client.cluster.update_metadata(await nodes.learn())
+
+class _Network:
+    """The links and the metadata of one client."""
+
+    def __init__(self, client: AIOKafkaClient, nodes: Nodes) -> None:
+        self._client = client
+        self._nodes = nodes
+        self._cluster_id: str | None = None
+        # By node, so that a silent node delays no other.
+        self._connecting: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+    async def bootstrap(self) -> None:
+        client = self._client
+        self._accept(client.cluster, await self._nodes.learn())
         if client._sync_task is None:
             client._sync_task = asyncio.create_task(client._md_synchronizer(), name="aiokafka metadata")
 
-    def open_link(key: tuple[int, int]) -> Link | None:
-        link: Link | None = client._conns.get(key)
-        return link if link is not None and link.connected() else None
+    async def update_metadata(self, cluster: ClusterMetadata, topics: Collection[str] | None) -> bool:
+        """Ask for these topics, or for all if there are none. Return whether that has worked.
 
-    async def get_conn(node_id: int, *, group: int = ConnectionGroup.DEFAULT) -> Link | None:
-        key = node_id, group
-        if link := open_link(key):
+        aiokafka's method never returns to the URL's servers (KIP-899). It also lets the server create the topics, so a
+        deleted topic would come back as soon as its consumers look for its leaders.
+        """
+        request = MetadataRequest(list(topics) if topics else None, allow_auto_topic_creation=False)
+        try:
+            metadata = await self._nodes.ask(request, "asking for topics")
+        except BrokerError as error:
+            log.debug("%s", error)
+            if self._nodes.connector.login_trouble:
+                await asyncio.sleep(_PAUSE)
+            return False
+        if not metadata.brokers or self._is_other_cluster(metadata):
+            return False
+        self._nodes.heard(metadata)
+        self._accept(cluster, metadata)
+        return True
+
+    def _accept(self, cluster: ClusterMetadata, metadata: Any) -> None:
+        self._cluster_id = metadata.cluster_id
+        cluster.update_metadata(metadata)
+
+    def _is_other_cluster(self, metadata: Any) -> bool:
+        """Return whether the URL now leads to another cluster, such as a mirror. This client's positions mean nothing
+        there, so it stays behind until its source replaces it."""
+        known = {(node.host, node.port) for node in self._client.cluster.brokers()}
+        named = {(host, port) for _, host, port, *_ in metadata.brokers}
+        return metadata.cluster_id != self._cluster_id and known.isdisjoint(named)
+
+    async def link_to(self, node_id: int, *, group: int = ConnectionGroup.DEFAULT) -> Link | None:
+        """Return a link to a node, or None if none can be made."""
+        if link := self._open_link(node_id, group):
             return link
         try:
-            if (node := client.cluster.broker_metadata(node_id)) is None:
-                raise StaleMetadata(f"node {node_id} is not known")
-            async with client._get_conn_lock:
-                link = client._conns[key] = open_link(key) or await nodes.connector.reconnect(
-                    node.host, node.port, client._request_timeout_ms / 1000, client._on_connection_closed
-                )
+            async with self._connecting[node_id]:
+                return self._open_link(node_id, group) or await self._connect(node_id, group)
         except DRIVER_ERRORS as error:
             log.debug("Kafka: connecting to node %s: %r", node_id, error)
             if isinstance(error, LoginFailed):
                 await asyncio.sleep(_PAUSE)
-            client.force_metadata_update()
-        return link
+            self._client.force_metadata_update()
+            return None
 
-    adapt(client)
-    separate_formats(client)
-    quieten(client)
-    client.bootstrap, client._get_conn = bootstrap, get_conn
+    def _open_link(self, node_id: int, group: int) -> Link | None:
+        link: Link | None = self._client._conns.get((node_id, group))
+        return link if link is not None and link.connected() else None
+
+    async def _connect(self, node_id: int, group: int) -> Link:
+        client = self._client
+        node = client.cluster.broker_metadata(node_id)
+        if node is None:
+            raise StaleMetadata(f"node {node_id} is not known")
+        timeout = client._request_timeout_ms / 1000
+        link = await self._nodes.connector.reconnect(node.host, node.port, timeout, client._on_connection_closed)
+        client._conns[node_id, group] = link
+        return link

@@ -9,10 +9,11 @@ version 7 (Kafka 2.5) is defined here. Its answer also has the leader epoch that
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from aiokafka import TopicPartition
+from aiokafka.errors import UnknownTopicOrPartitionError
 from aiokafka.protocol.api import Response
 from aiokafka.protocol.types import (
     Boolean,
@@ -27,7 +28,7 @@ from aiokafka.protocol.types import (
 
 from streamfw_kafka.errors import response_error
 
-from .epochs import with_epoch
+from .epochs import NO_EPOCH, with_epoch
 from .nodes import by_topic
 from .requests import Request, RequestStruct
 
@@ -37,6 +38,7 @@ UNSTABLE: Final = 88  # UNSTABLE_OFFSET_COMMIT
 RETRY_PAUSE: Final = 0.01
 """Seconds between two requests while an offset is not stable."""
 
+_HAS_EPOCHS: Final = 5  # the first such version of the response
 _TEXT: Final = CompactString("utf-8")
 _TAGS: Final = ("tags", TaggedFields)
 
@@ -98,17 +100,30 @@ class StableOffsetFetchRequest(Request[_Struct]):  # type: ignore[misc, unused-i
         return request_struct_class(self._group, topics, self._stable, {})
 
 
-def offsets_in(response: Any) -> dict[TopicPartition, tuple[int, str]] | None:
+def offsets_in(response: Any, *, skip_unknown_topics: bool) -> dict[TopicPartition, tuple[int, str]] | None:
     """Return the offsets and texts in a response, or None while one of them is not stable. Raises a `KafkaError`."""
-    if response.error_code:
-        raise response_error(response.error_code)
+    if code := getattr(response, "error_code", 0):  # before version 2, each partition has the coordinator's error
+        raise response_error(code)
     found = {}
-    for name, answers, _ in response.topics:
-        for partition, offset, epoch, text, code, _ in answers:
-            if code == UNSTABLE:
-                return None
-            if code:
-                raise response_error(code, f"{name}-{partition}")
-            if offset >= 0:
-                found[TopicPartition(name, partition)] = offset, with_epoch(text or "", offset, epoch)
+    for tp, offset, epoch, text, code in _rows(response):
+        if code == UNSTABLE:
+            return None
+        if code == UnknownTopicOrPartitionError.errno and skip_unknown_topics:
+            continue
+        if code:
+            raise response_error(code, f"{tp.topic}-{tp.partition}")
+        if offset >= 0:
+            found[tp] = offset, with_epoch(text or "", offset, epoch)
     return found
+
+
+def _rows(response: Any) -> Iterator[tuple[TopicPartition, int, int, str | None, int]]:
+    """Yield each partition with its offset, leader epoch, text and error code."""
+    for name, answers, *_ in response.topics:
+        for answer in answers:
+            if response.API_VERSION >= _HAS_EPOCHS:
+                partition, offset, epoch, text, code, *_ = answer
+            else:
+                partition, offset, text, code = answer
+                epoch = NO_EPOCH
+            yield TopicPartition(name, partition), offset, epoch, text, code

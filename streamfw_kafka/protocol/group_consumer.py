@@ -10,9 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
-from functools import partial
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import aiokafka
@@ -21,16 +19,17 @@ from aiokafka.coordinator.assignors.range import RangePartitionAssignor
 from aiokafka.coordinator.assignors.roundrobin import RoundRobinPartitionAssignor
 from aiokafka.coordinator.assignors.sticky.sticky_assignor import StickyPartitionAssignor
 from aiokafka.coordinator.protocol import ConsumerProtocolMemberAssignment
-from aiokafka.errors import KafkaError, NotCoordinatorForGroupError
+from aiokafka.errors import GroupCoordinatorNotAvailableError, KafkaError, NotCoordinatorForGroupError
 from aiokafka.structs import OffsetAndMetadata
 
 from .assignor import RetryAwareAssignor
 from .buffers import Buffers, Make
 from .clients import throttled
 from .committed_offsets import RETRY_PAUSE, StableOffsetFetchRequest, offsets_in
-from .requests import LeaveGroupRequest, protocols_of, without_creation
+from .nodes import by_topic
+from .requests import LeaveGroupRequest, OffsetFetchRequest, protocols_of
 
-__all__ = ["NOTHING", "NO_GENERATION", "GroupConsumer", "forbid_creation", "fresh_assignor"]
+__all__ = ["NOTHING", "NO_GENERATION", "GroupConsumer", "fresh_assignor"]
 
 log = logging.getLogger("streamfw.kafka")
 
@@ -40,6 +39,7 @@ NOTHING = TopicPartition("\0nothing", 0)
 
 _JOIN, _SYNC = 11, 14  # API keys
 
+_BACKOFF = 0.1  # seconds between two requests while the coordinator loads or moves
 QUIET_WAIT = 500  # milliseconds that the server may wait for records after a quiet second
 
 NO_GENERATION = -1
@@ -54,34 +54,6 @@ def fresh_assignor(retry_name: str | None = None) -> type[StickyPartitionAssigno
     return type("Sticky", (RetryAwareAssignor,), state)
 
 
-class _AskingOnly:
-    """Wraps an aiokafka client so that its metadata requests do not create topics."""
-
-    def __init__(self, client: Any) -> None:
-        self._client = client
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._client, name)
-
-    async def _get_conn(self, node: object) -> Any:
-        connection = await self._client._get_conn(node)
-        return None if connection is None else _AskingConnection(connection)
-
-
-class _AskingConnection:
-    def __init__(self, connection: Any) -> None:
-        self._connection = connection
-
-    async def send(self, request: object) -> Any:
-        return await self._connection.send(without_creation(request))
-
-
-def forbid_creation(client: Any) -> None:
-    """Stop an `AIOKafkaClient` from creating topics when it asks for metadata. By default the server creates them with
-    one partition, so a deleted topic would come back as soon as its consumers look for its leaders."""
-    client._metadata_update = partial(type(client)._metadata_update, _AskingOnly(client))
-
-
 class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # no types in every version of aiokafka
     """An aiokafka consumer with the group membership, positions and commits that a source needs."""
 
@@ -93,7 +65,6 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
             partition_assignment_strategy=(assignor,),
             **options,
         )
-        forbid_creation(self._client)
         self._committed_only = options.get("isolation_level") == "read_committed"
         self._wait: int = options.get("fetch_max_wait_ms", QUIET_WAIT)
         self._static = options.get("group_instance_id") is not None
@@ -270,39 +241,39 @@ class GroupConsumer(AIOKafkaConsumer):  # type: ignore[misc, unused-ignore]  # n
             await self._coordinator._do_commit_offsets(None, request)
 
     async def committed_offsets(
-        self, partitions: Iterable[TopicPartition], *, stable: bool = False
+        self, partitions: Collection[TopicPartition], *, stable: bool = False
     ) -> dict[TopicPartition, tuple[int, str]]:
-        """Return the committed offset and text of each partition, in one request. (The public ``committed`` sends one
-        request per partition.) With `require_stable`, transactions that are being committed are waited for."""
-        if stable:
-            return await self._offsets_with_epochs(partitions, stable=True)
-        found = await self._coordinator.fetch_committed_offsets(list(partitions))
-        commits = {tp: (meta.offset, meta.metadata or "") for tp, meta in found.items()}
-        # A second request, only for the commits of other clients: aiokafka's version has no field for their epochs.
-        if foreign := [tp for tp, (offset, text) in commits.items() if offset > 0 and not text.startswith("open=")]:
-            with suppress(NotImplementedError):
-                commits |= await self._offsets_with_epochs(foreign, stable=False)
-        return commits
+        """Return the committed offset and text of each partition that has one. With `stable`, wait for transactions
+        that are being committed, which needs Kafka 2.5. Raises a `KafkaError`.
 
-    async def _offsets_with_epochs(
-        self, partitions: Iterable[TopicPartition], *, stable: bool
-    ) -> dict[TopicPartition, tuple[int, str]]:
-        """With `stable`, ask until all offsets are stable. Raises a `KafkaError`, or `NotImplementedError` if the
-        server is older than 2.5."""
+        aiokafka's own methods ignore the error of a whole answer. So a group would seem to have no offsets while its
+        coordinator loads or moves.
+        """
+        try:
+            return await self._ask_for_offsets(StableOffsetFetchRequest(self._group_id, partitions, stable), stable)
+        except NotImplementedError:
+            if stable:
+                raise
+        topics = by_topic((tp, tp.partition) for tp in partitions)
+        return await self._ask_for_offsets(OffsetFetchRequest(self._group_id, topics), stable)
+
+    async def _ask_for_offsets(self, request: object, stable: bool) -> dict[TopicPartition, tuple[int, str]]:
+        """Ask until the coordinator knows the offsets."""
         coordinator = self._coordinator
-        request = StableOffsetFetchRequest(coordinator.group_id, partitions, stable)
         while True:
             await coordinator.ensure_coordinator_known()
             try:
-                found = offsets_in(await coordinator._send_req(request))
-            except NotCoordinatorForGroupError:
-                coordinator.coordinator_dead()
+                # A stable offset tells whether a transaction has committed, and an unknown topic does not tell that.
+                found = offsets_in(await coordinator._send_req(request), skip_unknown_topics=not stable)
             except KafkaError as error:
                 if not error.retriable:
                     raise
-            else:
-                if found is not None:
-                    return found
+                if isinstance(error, NotCoordinatorForGroupError | GroupCoordinatorNotAvailableError):
+                    coordinator.coordinator_dead()
+                await asyncio.sleep(_BACKOFF)
+                continue
+            if found is not None:
+                return found
             await asyncio.sleep(RETRY_PAUSE)
 
     # -- the log

@@ -17,7 +17,6 @@ from streamfw_kafka.settings import Settings, client_arguments
 
 from .buffers import Buffers
 from .clients import throttled, use_links
-from .group_consumer import forbid_creation
 from .nodes import Nodes
 from .undecodable_headers import tolerate_undecodable_headers
 
@@ -107,7 +106,6 @@ async def reading(nodes: Nodes, spans: Spans, wait: float = 0.1) -> AsyncIterato
         **client_arguments(settings),
     )
     use_links(consumer._client, nodes)
-    forbid_creation(consumer._client)
     try:
         try:
             async with asyncio.timeout(settings.connect_timeout):

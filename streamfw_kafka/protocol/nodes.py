@@ -10,8 +10,9 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import defaultdict
-from collections.abc import Collection, Iterable
-from typing import Any, TypeAlias, TypeVar
+from collections.abc import Callable, Collection, Coroutine, Iterable, Sequence
+from functools import partial
+from typing import Any, Final, TypeAlias, TypeVar
 
 from aiokafka.conn import CloseReason, collect_hosts
 from aiokafka.errors import KafkaConnectionError, StaleMetadata
@@ -29,7 +30,11 @@ from .requests import MetadataRequest
 __all__ = ["Nodes", "by_topic"]
 
 Key: TypeAlias = "tuple[int, str]"
+Address: TypeAlias = "tuple[str, int]"
+Connect: TypeAlias = "Callable[[], Coroutine[object, None, Link]]"
 T = TypeVar("T")
+
+_HEAD_START: Final = 1.0  # seconds without an answer of a node until the next one is tried beside it
 
 
 class Nodes:
@@ -40,9 +45,10 @@ class Nodes:
         self.tasks = Supervisor(owner)
         self._hosts = settings.bootstrap
         self.connector = connector or Connector(settings)
-        self._addresses: dict[int, tuple[str, int]] = {}
+        self._addresses: dict[int, Address] = {}
         self._connections: dict[Key, Link] = {}
-        self._locks: defaultdict[Key, asyncio.Lock] = defaultdict(asyncio.Lock)
+        # By address, so that an attempt at a node's former address does not delay one at its new address.
+        self._locks: defaultdict[tuple[Address | None, str], asyncio.Lock] = defaultdict(asyncio.Lock)
         self._learning: asyncio.Task[object] | None = None
         self._closed = False
         self.controller = -1
@@ -125,7 +131,7 @@ class Nodes:
             if not connection.is_ready:
                 await connection.ready()
             return connection
-        async with self._locks[number, use]:
+        async with self._locks[self._addresses.get(number), use]:
             connection = self._connections.get((number, use))
             if connection is not None and connection.connected():
                 return connection
@@ -141,6 +147,10 @@ class Nodes:
         if self._closed:
             connection.close()
             self._check_open()
+        earlier = self._connections.get((number, use))
+        if earlier is not None and earlier.connected():  # the node has answered at both of its addresses
+            connection.close()
+            return earlier
         self._connections[number, use] = connection
         return connection
 
@@ -150,13 +160,36 @@ class Nodes:
         known = [c for (_, each), c in self._connections.items() if each == use and c.connected()]
         if known:
             return random.choice(known)
-        for number in random.sample(list(self._addresses), len(self._addresses)):
-            try:
-                return await self.connection(number, use)
-            except DRIVER_ERRORS:
-                continue
+        return await self._first_of([*self._each_node(use), partial(self._named_by_url, use)])
+
+    async def _named_by_url(self, use: str) -> Link:
         await self.learn()
-        return await self.connection(random.choice(list(self._addresses)), use)
+        return await self._first_of(self._each_node(use))
+
+    def _each_node(self, use: str) -> list[Connect]:
+        numbers = random.sample(list(self._addresses), len(self._addresses))
+        return [partial(self.connection, number, use) for number in numbers]
+
+    async def _first_of(self, ways: Sequence[Connect]) -> Link:
+        """Return the first connection that is made, or raise the error of the last way. Each way begins when an earlier
+        one has failed or has had its head start, so silent nodes cannot use up the caller's time."""
+        head_start = min(_HEAD_START, self.settings.connect_timeout / (2 * len(ways)))
+        untried = list(ways)
+        attempts = self.tasks.child()
+        pending: set[asyncio.Task[Link]] = set()
+        try:
+            while untried or pending:
+                if untried:
+                    last = attempts.call("trying a node", untried.pop(0)())
+                    pending.add(last)
+                done, pending = await asyncio.wait(pending, timeout=head_start, return_when=asyncio.FIRST_COMPLETED)
+                self._check_open()
+                for attempt in done:
+                    if attempt.exception() is None:
+                        return attempt.result()
+            return last.result()
+        finally:
+            await attempts.close()
 
     def throttled(self, number: int, use: str) -> float:
         """Return the seconds until a node reads requests of this purpose again."""

@@ -25,7 +25,6 @@ _ORDINARY: Final = (
     "Group Coordinator Request failed: %s",
     "Heartbeat failed for group %s because it is rebalancing",
     "Marking the coordinator dead (node %s)for group %s.",
-    "Unable to update metadata from %s",
 )
 _AGAIN: Final = 60.0  # seconds until the same text is shown again
 

@@ -32,7 +32,6 @@ __all__ = [
     "SaslHandShakeRequest",
     "adapt",
     "protocols_of",
-    "without_creation",
 ]
 
 if TYPE_CHECKING or hasattr(api, "RequestStruct"):
@@ -64,10 +63,6 @@ if TYPE_CHECKING or hasattr(api, "RequestStruct"):
         """Return the assignors that aiokafka's request to join offers. The request keeps this list."""
         join._group_protocols = protocols = list(join._group_protocols)
         return protocols
-
-    def without_creation(request: Any) -> object:
-        """Return aiokafka's request for metadata as one that creates no topics."""
-        return MetadataRequest(request._topics, allow_auto_topic_creation=False)
 
 else:
     from .aiokafka_012 import *  # noqa: F403 - the same names, for aiokafka 0.12

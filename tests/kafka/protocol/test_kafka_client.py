@@ -290,10 +290,12 @@ async def test_looking_for_leaders_makes_no_topic(kafka: Kafka, monkeypatch: pyt
     topic = await kafka.create_topic(new_name())
     consumer = GroupConsumer(fresh_assignor(), bootstrap_servers=kafka.bootstrap, group_id=new_name())
     asked.clear()
-    await consumer.start()
-    consumer.subscribe([topic])
-    await consumer._client.force_metadata_update()
-    await consumer.stop()
+    async with desk(kafka.url) as opened:
+        use_links(consumer._client, opened.cluster.nodes)
+        await consumer.start()
+        consumer.subscribe([topic])
+        await consumer._client.force_metadata_update()
+        await consumer.stop()
     assert asked
     assert all(asked)
 
