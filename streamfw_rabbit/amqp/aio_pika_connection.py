@@ -8,6 +8,7 @@ from streamfw.errors import BrokerError
 from streamfw_rabbit.errors import DRIVER_ERRORS, translated
 
 from .connecting import ConnectionOptions
+from .hosts import best_first
 
 __all__ = ["connect"]
 
@@ -16,7 +17,7 @@ async def connect(options: ConnectionOptions) -> aio_pika.Connection:
     """Connect to the first host that accepts us. Raises the `BrokerError` of the last one."""
     password, tls = await options.current_password(), options.current_tls()
     failures: list[BrokerError] = []
-    for host, port in options.hosts:
+    for host, port in best_first(options.hosts):
         url = options.url(host, port, password).update_query(name=options.name)
         connection = aio_pika.Connection(url, ssl_context=tls)
         try:

@@ -7,7 +7,7 @@ Theory of operation
 
     Between attempts it waits for a random time, up to a fifth of the outage so far, but at least `backoff[0]` and at
     most `backoff[1]` seconds. So a server that was away briefly is found at once. After a long outage, clients do not
-    all come back at the same moment. Several hosts are tried in turn.
+    all come back at the same moment. Several hosts are tried in turn, and `hosts` chooses the first one.
 
     It gives up if its first connection is refused (`BrokerRefused`): wrong credentials, a missing vhost, or an invalid
     certificate. From then on `connected` raises that error. With several hosts, all of them must refuse, because some
@@ -39,6 +39,7 @@ from .connecting import ConnectionOptions, connect
 from .connection import ServerConnection
 from .declaring_channel import DeclaringChannel
 from .fast_channel import is_available
+from .hosts import best_first, trying
 
 __all__ = ["ConnectionOptions", "ConnectionSupervisor", "Listener", "ServerConnection"]
 
@@ -82,7 +83,7 @@ class ConnectionSupervisor:
         self._changed: asyncio.Future[None] | None = None
         self._down = 0.0  # seconds without a connection in this outage
         self._told = 0.0  # when to log it again
-        self._host = 0
+        self._host = options.hosts.index(best_first(options.hosts)[0])
         self._refusals: dict[tuple[str, int], BrokerRefused] = {}  # by host, since its last other answer
         self._disposing = self.tasks.child()
         self._fast = options.transport == "fast" or (options.transport == "auto" and is_available())
@@ -244,7 +245,8 @@ class ConnectionSupervisor:
         self._host += 1
         self._refusals.pop(where, None)
         try:
-            return await connect(self.options, where, self.connects + 1, self._fast, self.tasks)
+            with trying(where):
+                return await connect(self.options, where, self.connects + 1, self._fast, self.tasks)
         except BrokerRefused as error:
             self._refusals[where] = error
             raise
