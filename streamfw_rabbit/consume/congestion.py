@@ -15,6 +15,11 @@ Theory of operation
     larger one. It reads the note again when its consumer has started, because the size may have grown meanwhile.
     Consumers become active in the order of their starts, so none follows one with a larger prefetch.
 
+    From RabbitMQ 4.0 on, a consumer with a higher priority *displaces* the active one. The queue then delivers nothing
+    until that one has settled all its messages, so one waiting key would stop all others. The server tells neither
+    consumer. The sign is that messages stay ready although the prefetch has room. The displaced consumer then replaces
+    its channel, which returns its messages in order.
+
 A queue that others have declared may delete messages at its delivery limit. So a message of such a queue is given back
 only if it has never come back before.
 """
@@ -34,6 +39,7 @@ from streamfw.contracts.supervisor import DONE, Pause, Supervisor
 from streamfw.errors import BrokerError
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.topology.declarations import Plan
+from streamfw_rabbit.topology.server_versions import ACTIVE_BY_PRIORITY
 
 from .consumer import Window
 from .notebook import Note, Notebook
@@ -50,11 +56,13 @@ _ASKS: Final = 0.5  # seconds between two questions to the server
 _REST: Final = 5.0  # seconds until the next attempt, if handlers have prevented a larger prefetch
 _SPARED: Final = 8  # deliveries of the queue's limit that a larger prefetch leaves for restarts
 _PREFETCH: Final = "prefetch"
+_DISPLACED: Final = 5  # looks without an arrival before each question whether the consumer is displaced
+_CANNOT_LEAVE: Final = "a consumer with a higher priority waits for them, but they are near their delivery limit"
 
 
 class Congestion:
     """The watch of one source. `give_back` returns the messages that have not begun. `wake` is called when `wider` is
-    set to the prefetch for a new channel. Then the source calls `agree`."""
+    set to the prefetch for a new channel. Then the source calls `agree`. It is also called when `must_leave` is set."""
 
     def __init__(
         self,
@@ -77,6 +85,9 @@ class Congestion:
         self._asks_at = 0.0
         self.watching = False
         self.wider = 0
+        self.must_leave = False
+        self._silent_looks = 0  # since the last arrival
+        self._passed_over = 0  # successive answers that had ready messages, since the last arrival
 
     def watch(self, held: UnsettledDeliveries, owner: Supervisor) -> None:
         """Watch these deliveries until all are settled, and until the consumer no longer waits for a free worker.
@@ -88,6 +99,9 @@ class Congestion:
     def end(self) -> None:
         """Stop watching."""
         self.watching, self.wider = False, 0
+        self.must_leave = False
+        self._silent_looks = 0
+        self._passed_over = 0
         self._subscription.pump.crowded(None)
         if self._task is not None:
             self._task.cancel()
@@ -101,8 +115,15 @@ class Congestion:
             waiting, most = pump.held
             full = full + 1 if waiting >= window.size == size else 0
             size = window.size
-            pump.crowded(f"they fill RabbitMQ's prefetch of {size}" if full > _GROWS else None)
+            if full > _GROWS:
+                pump.crowded(f"they fill RabbitMQ's prefetch of {size}")
+            elif self._is_displaced and not self._may_return(held):
+                pump.crowded(_CANNOT_LEAVE)
+            else:
+                pump.crowded(None)
             try:
+                if self._can_be_displaced:
+                    await self._look_for_displacement(held, arrived[-1])
                 if not window.fixed:
                     held_up = 0 if self._retries is None else self._retries.held_up
                     stuck = pump.stuck_letters + min(held.kept + held_up, most)
@@ -112,6 +133,7 @@ class Congestion:
             except BrokerError as error:
                 log.debug("%s: %s", self._plan.where, error)
             if not held.open and not held.consumer.occupied:
+                pump.crowded(None)
                 self.watching = False
                 return DONE
             arrived.append(held.last_tag())
@@ -156,6 +178,51 @@ class Congestion:
         if consumers > 1 and not ready and not consumer.busy and not consumer.paused:
             consumer.occupied = True
             consumer.shrink(partial(self._give_back, held))
+
+    # -- with a single active consumer
+
+    @property
+    def _can_be_displaced(self) -> bool:
+        connection = self._supervisor.current
+        if connection is None or connection.server_version < ACTIVE_BY_PRIORITY:
+            return False
+        return self._plan.source.type == "quorum" and "x-single-active-consumer" in self._plan.arguments
+
+    @property
+    def _is_displaced(self) -> bool:
+        return self._passed_over > 1  # a single answer may count a message that is just being delivered
+
+    async def _look_for_displacement(self, held: UnsettledDeliveries, earlier_tag: int) -> None:
+        """Set `must_leave` if the queue waits for retries in this process. `earlier_tag`: the last one a look ago."""
+        if held.last_tag() != earlier_tag or not held.open or held.consumer.is_full():
+            self._silent_looks = 0
+            self._passed_over = 0
+            return
+        self._silent_looks += 1
+        if self._silent_looks < _DISPLACED or not self._has_retries():
+            return
+
+        self._silent_looks = 0
+        ready, _ = await self._queue_now()
+        if ready and held.last_tag() == earlier_tag:
+            self._passed_over += 1
+        else:
+            self._passed_over = 0
+        if self._is_displaced and self._may_return(held):
+            self.must_leave = True
+            self._wake()
+
+    def _has_retries(self) -> bool:
+        """Return whether messages wait here or run again. All others are settled soon, without a further delivery."""
+        pump = self._subscription.pump
+        waiting, _ = pump.held
+        return waiting > 0 or any(delivery.attempt > 1 for delivery in pump.at_work())
+
+    def _may_return(self, held: UnsettledDeliveries) -> bool:
+        limit = self._plan.arguments.get("x-delivery-limit")
+        if self._plan.declare != "declare" or not isinstance(limit, int):
+            return held.most_returns == 0
+        return held.most_returns + _SPARED < limit
 
     # -- with an order
 

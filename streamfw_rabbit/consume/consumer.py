@@ -268,14 +268,15 @@ class Consumer:
         if self.paused:
             self._window.size = wanted
             self.resume()
-        elif (wanted > self._window.size or self._leaves_room(wanted)) and self._is_full():
+        elif (wanted > self._window.size or self._leaves_room(wanted)) and self.is_full():
             self._start(self._resize(wanted))
 
     def _leaves_room(self, wanted: int) -> bool:
         """Return whether this consumer began beside older deliveries, whose places have become free since."""
         return self._prefetch < wanted and self._prefetch < wanted - self._older()
 
-    def _is_full(self) -> bool:
+    def is_full(self) -> bool:
+        """Return whether the whole prefetch is out."""
         return self._untold(self._before + 1, self._last()) >= self._prefetch
 
     def shrink(self, then: Callable[[], Awaitable[None]]) -> None:
@@ -341,7 +342,7 @@ class Consumer:
 
     async def _all_out(self) -> bool:
         end = asyncio.get_running_loop().time() + _PATIENCE
-        while self._tag and not self._is_full():
+        while self._tag and not self.is_full():
             if self._ended or self._channel.closed is not None or asyncio.get_running_loop().time() > end:
                 return False
             await asyncio.sleep(0.001)  # do not report each delivery

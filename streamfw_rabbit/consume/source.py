@@ -324,6 +324,9 @@ class RabbitSource(Source):
                 return ()
             if self._congestion.wider and await self._widen():
                 continue
+            if self._congestion.must_leave:
+                await self._make_way()
+                continue
             found, recovery = self._take(limit, max_bytes), self._recovery
             if self._window.minds_bytes:
                 self._window.warn_of_bytes(self._plan.where)
@@ -375,6 +378,18 @@ class RabbitSource(Source):
             await self.reopen()
         self._resume()
         return self._stopped or self._held is not held
+
+    async def _make_way(self) -> None:
+        """Leave the unsettled messages to a consumer with a higher priority, when the running handlers have ended."""
+        pump = self._subscription.pump
+        held = self._held
+        pump.hold()
+        is_quiet = await pump.quiesce(self._timeout.seconds / 2)
+        self._congestion.must_leave = False
+        if is_quiet and self._held is held and not self._stopped:
+            log.info("%s: a consumer with a higher priority takes over its waiting messages", self._plan.where)
+            await self.reopen()
+        self._resume()
 
     def _take(self, limit: int, max_bytes: int) -> list[RabbitDelivery]:
         held, make = self._held, self._make
