@@ -8,9 +8,15 @@ WORKERS ?= $(if $(filter matrix,$@),10,6)
 unexport PYTHONDONTWRITEBYTECODE
 
 .NOTPARALLEL:
-.PHONY: demo test test-all test-rest matrix browser coverage compare mutants django newest lowest fuzz soak lint bench docs schema clean
+.PHONY: demo test test-all test-rest matrix browser coverage compare mutants django newest lowest fuzz soak lint bench docs schema pins clean
 
-.venv/.%: pyproject.toml scripts/setup
+# Packages have the versions of constraints.txt, or with UNPINNED=1 the newest allowed ones.
+ifneq ($(filter newest,$(MAKECMDGOALS)),)
+export UNPINNED := 1
+endif
+VERSIONS := .cache/versions-$(if $(filter 1,$(UNPINNED)),newest,pinned)
+
+.venv/.%: pyproject.toml constraints.txt scripts/setup $(VERSIONS)
 	scripts/setup $*
 	touch $@
 
@@ -80,7 +86,7 @@ NEWEST := .cache/newest/bin/python
 # Django's tests on the newest Django and the newest Python that can be installed, or on NEWEST_PYTHON.
 django: .venv/.test $(NEEDS_postgres) $(NEEDS_mysql) $(NEEDS_redis)
 	scripts/other-venv newest
-	$(NEWEST) $(PYTEST) -k django $(WITH_DJANGO) $(NO_BROWSER) $(ARGS)
+	$(NEWEST) $(PYTEST) $(TEST_ALL) -k django $(WITH_DJANGO) $(NO_BROWSER) $(ARGS)
 	@echo "passed on $$($(NEWEST) --version) with Django $$($(NEWEST) -m django --version)"
 
 # The core and SQLite on that Python. Then a slice of the tests on conda-forge's servers, and on a current NATS.
@@ -102,7 +108,7 @@ fuzz: .venv/.test .venv/.fuzz
 	$(PY) -m tests.fuzz $(ARGS)
 
 # The fault suites. It resumes where it was stopped, and writes docs/project/reliability/results.json. ARGS=--help has the options.
-soak: .venv/.test $(NEEDS_mixed)
+soak: .venv/.test .venv/.soak $(NEEDS_mixed)
 	$(PY) -m tests.faults.soak --at-once 3 $(ARGS)
 
 lint: .venv/.test .venv/.lint
@@ -124,6 +130,19 @@ docs: .venv/.docs
 # Renders today's schema of each database into docs/schema. It starts a Postgres.
 schema: .venv/.test
 	$(PY) scripts/render_schema.py
+
+# Renews constraints.txt for all systems and Pythons. ARGS goes to uv instead of --upgrade, as in ARGS='-P django'.
+PINNED_GROUPS := build test docs lint coverage fuzz soak bench pins
+pins: .venv/.pins
+	$(PY) -m uv pip compile -q $(or $(ARGS),--upgrade) --universal --python-version 3.11 --no-python-downloads \
+	  --no-annotate --custom-compile-command 'make pins' -o constraints.txt \
+	  pyproject.toml --all-extras $(PINNED_GROUPS:%=--group %)
+
+# A change between pinned and newest versions installs the packages again.
+$(VERSIONS):
+	@mkdir -p .cache
+	@rm -f .cache/versions-*
+	@touch $@
 
 clean:
 	rm -rf .venv .cache .pytest_cache .mypy_cache .ruff_cache .hypothesis build dist *.egg-info

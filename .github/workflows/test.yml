@@ -4,6 +4,11 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 4 * * 1"
+
+env: # The weekly run takes the newest allowed versions instead of the pins.
+  UNPINNED: ${{ github.event_name == 'schedule' && '1' || '0' }}
 
 permissions:
   contents: read

@@ -33,10 +33,10 @@ def new_cluster(binaries: Path, account: Account, data: Path) -> Steps:
             yield from ensure_data(
                 programs, data, user="postgres", password=PASSWORD, sync=False, lock=no_lock.fileno()
             )
-        _archives[binaries] = subprocess.run(["tar", "-c", "."], cwd=data, capture_output=True, check=True).stdout
+        _archives[binaries] = subprocess.check_output(["tar", "-cf", "-", "."], cwd=data)
         return
     data.mkdir(mode=0o700)
-    subprocess.run(["tar", "-x"], cwd=data, input=_archives[binaries], check=True)
+    subprocess.run(["tar", "-xf", "-"], cwd=data, input=_archives[binaries], check=True)
     _change_identifier(data)
 
 
