@@ -31,6 +31,10 @@ def database_for(name, request):
 class Process(Member):
     """A connection with one source."""
 
+    def __init__(self, connection, source, subscription):
+        super().__init__(connection, source, PATIENCE)
+        self.subscription = subscription
+
     async def put(self, *texts, **fields):
         """Publish messages whose key is their first letter."""
         messages = [outgoing("q", text.encode(), key=text[0], **fields) for text in texts]
@@ -93,8 +97,8 @@ class Rows:
         elif self.form != "lease":
             settings["form"] = self.form
         async with self.db.broker(**settings).connect() as connection:
-            source = await connection.open(Subscription("q", **{"workers": 10, "dead_letter": "q.dead", **options}))
-            process = Process(connection, source, PATIENCE)
+            subscription = Subscription("q", **{"workers": 10, "dead_letter": "q.dead", **options})
+            process = Process(connection, await connection.open(subscription), subscription)
             try:
                 yield process
             finally:
