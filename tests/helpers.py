@@ -13,12 +13,15 @@ from streamfw import App
 from streamfw.engine.publishing.replies import ReplyInbox
 from streamfw.engine.runtime.pump import Pump
 
-__all__ = ["PATIENCE", "blocks_a_session", "eventually", "eventually_blocking", "worked_off"]
+__all__ = ["BEFORE_TIMERS", "PATIENCE", "blocks_a_session", "eventually", "eventually_blocking", "worked_off"]
 
 T = TypeVar("T")
 
 PATIENCE = 60.0
 """Seconds after which a wait counts as a hang. A passing test never waits this long."""
+
+BEFORE_TIMERS = 20.0
+"""Seconds for a wait that must not be ended by a lease, a poll or a timeout of 30 s. With `PATIENCE`, it would pass."""
 
 _POLL = 0.005
 _SLOW_POLL = 0.05

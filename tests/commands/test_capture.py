@@ -24,7 +24,7 @@ from streamfw.errors import PublishError, Unavailable
 from streamfw.memory import MemoryBroker
 from streamfw_postgres import PostgresBroker, migrate
 from streamfw_postgres.capture import Envelope, capture
-from tests.helpers import eventually
+from tests.helpers import PATIENCE, eventually
 from tests.kafka.kafka_kit import new_name, read
 from tests.services.kafka import Kafka
 from tests.services.postgres import Postgres, free_port
@@ -82,7 +82,7 @@ async def test_changes_reach_kafka(
             found = await read(kafka, topic)
             return found if len(found) >= expected else None
 
-        records = await eventually(all_there, 30)
+        records = await eventually(all_there)
     assert records is not None
     assert len(records) == expected
     key = b'{"id":%d}' if envelope == "debezium" else b"%d"
@@ -122,10 +122,10 @@ async def test_a_refused_topic_makes_no_dead_letters(database, sql, kafka):
     options = {"name": prefix + ".{table}", "group": database.database}
     async with capture(*places, **options).running() as app:
         await sql.execute('insert into "Order Items" values (1)')
-        await eventually(lambda: f"{prefix}.Order Items" in repr(app.health()) and not app.health().ok, 30)
+        await eventually(lambda: f"{prefix}.Order Items" in repr(app.health()) and not app.health().ok)
     assert await sql.fetchval("select count(*) from streamfw.message") == 0
     async with capture(*places, envelope="debezium", **options).running():
-        assert [one.key for one in await eventually(lambda: read(kafka, topic), 30)] == [b'{"id":1}']
+        assert [one.key for one in await eventually(lambda: read(kafka, topic))] == [b'{"id":1}']
 
 
 @pytest.mark.slow
@@ -157,7 +157,7 @@ async def test_the_order_survives_failures(
             await sql.execute("update orders set id = id + 1000 where id = $1 - 3", turn)
         await sql.execute("delete from orders where id % 5 = 0")
         rows = {str(row["id"]): row["item"] for row in await sql.fetch("select * from orders")}
-        await eventually(lambda: {key: row["item"] for key, row in copy.items() if row is not None} == rows, 30)
+        await eventually(lambda: {key: row["item"] for key, row in copy.items() if row is not None} == rows)
 
 
 @pytest.mark.slow
@@ -192,7 +192,7 @@ group = "{database.database}"
             # A slot is also active while it is being created, and rows of that time are not in it.
             made = "active and confirmed_flush_lsn is not null"
             slots = f"select {made} from pg_replication_slots where database = current_database()"
-            await eventually(lambda: connection.fetchval(slots), 30)
+            await eventually(lambda: connection.fetchval(slots))
             await connection.execute("insert into orders select g, 'tea' from generate_series(1, 20) g")
             await eventually(lambda: sorted(seen) == list(range(1, 21)))
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -212,7 +212,7 @@ group = "{database.database}"
         asyncio.run(follow())
     finally:
         process.send_signal(signal.SIGTERM)
-        _, said = process.communicate(timeout=30)
+        _, said = process.communicate(timeout=PATIENCE)
     assert process.returncode == 0, said.decode()
     asyncio.run(drop())
 

@@ -93,7 +93,7 @@ async def _fail_once(module: str, directory: Path, name: str) -> None:
     app = importlib.import_module(module).app
     async with app.running():
         await app.publish(name, 0)
-        await eventually(lambda: app.snapshot().subscribers[0].counters["dead"], 30, "the dead letter")
+        await eventually(lambda: app.snapshot().subscribers[0].counters["dead"], message="the dead letter")
 
 
 FIRST_HOUR = """
@@ -136,7 +136,7 @@ def test_the_mistakes_of_a_first_hour(
         async with app.running():
             await app.publish(name, 1)
             message_id: str = await app.publish(f"{name}-ping", b"any body")
-            await eventually(lambda: all(one.counters["settled"] for one in app.snapshot().subscribers), 30)
+            await eventually(lambda: all(one.counters["settled"] for one in app.snapshot().subscribers))
         return message_id
 
     message_id = asyncio.run(handle_both())

@@ -16,7 +16,7 @@ from streamfw.outcome import ACK, Outcome
 from streamfw.testing._positional import PositionalSource
 from streamfw.testing.conformance import BrokerConformance
 from streamfw.testing.synthetic import PositionalBroker
-from tests.helpers import eventually
+from tests.helpers import PATIENCE, eventually
 
 
 class TestPositionalBroker(BrokerConformance):
@@ -176,7 +176,7 @@ async def test_partitions_that_move_lose_nothing_and_repeat_nothing(members: int
     async with apps[0].running():
         await apps[0].connection().publish(numbered(600))
         for app in apps[1:]:
-            await asyncio.wait_for(asyncio.shield(_join(app, broker, handled)), 20)
+            await asyncio.wait_for(asyncio.shield(_join(app, broker, handled)), PATIENCE)
         while len(set(handled)) < 600:
             done = len(set(handled))
             await broker.revoke("orders", "shop")

@@ -46,7 +46,7 @@ async def test_capture_writes_what_debezium_wrote(database, sql, monkeypatch, fo
     async with capturing(database, sql, WithTombstones(), form):
         for statement in RECORDED_WRITES:
             await sql.execute(statement)
-        await eventually(lambda: all(len(ours[topic]) >= len(theirs[topic]) for topic in theirs), 30)
+        await eventually(lambda: all(len(ours[topic]) >= len(theirs[topic]) for topic in theirs))
     assert [topic + one for topic in theirs for one in differences(theirs[topic], ours[topic], same_run=False)] == []
 
 
@@ -125,7 +125,7 @@ async def test_a_handler_sees_equal_values_from_both_sources(database, sql):
     async with app_of(database, note).running():
         for statement in RECORDED_WRITES:
             await sql.execute(statement)
-        await eventually(lambda: {table: len(rows) for table, rows in logged.items()} == counts, 30)
+        await eventually(lambda: {table: len(rows) for table, rows in logged.items()} == counts)
     for kind, hints in (FIELDS | UNAMBIGUOUS).items():
         table = "arrays" if kind.endswith("[]") else "scalars"
         for hint in hints:

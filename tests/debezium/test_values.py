@@ -49,9 +49,9 @@ async def test_extreme_values_are_sent(database, sql, envelope):
     await sql.execute(f"{EXTREME}; insert into t values (1)")
     app, sent = capturing(database, envelope=envelope, snapshot=True)
     async with app.running():
-        await eventually(lambda: sent, 30)
+        await eventually(lambda: sent)
         await sql.execute("insert into t values (2), (3); update t set a = a where id = 3")
-        await eventually(lambda: len(sent) == 4, 30)
+        await eventually(lambda: len(sent) == 4)
     rows = [body.get("data", body).get("after", body) | {"id": 0} for _, body in sent]
     assert rows == rows[:1] * 4
     assert (Decimal(rows[0]["f"]), Decimal(rows[0]["n"])) == (Decimal("1e5000"), Decimal("1.123456789012345678"))
@@ -77,7 +77,7 @@ async def test_a_value_that_does_not_fit_is_one_dead_letter(database, sql):
     await sql.execute(EXTREME)
     async with app_of(database, follow, bury).running():
         await sql.execute("insert into t values (1); update t set a = '2026-01-01'; delete from t")
-        await eventually(lambda: len(seen) == 2 and dead, 30)
+        await eventually(lambda: len(seen) == 2 and dead)
     assert seen == [("update", {"id": 1}, Dated(id=1, a=dt.datetime(2026, 1, 1))), ("delete", {"id": 1}, None)]
     assert dead == [("\ud83d", True)]
 
@@ -107,7 +107,7 @@ async def test_inserts_and_updates_have_the_same_exact_values(database, sql):
             f"[0.10, {long}]",
         )
         await sql.execute("update t set e = e")
-        await eventually(lambda: len(seen) == 2, 30)
+        await eventually(lambda: len(seen) == 2)
     exact = Decimal(long)
     assert seen == [Exact(9007199254740993, exact, {"x": exact}, {"x": float(long)}, [0.1, exact], "2026-01-01")] * 2
 
@@ -119,7 +119,7 @@ async def test_a_row_keeps_its_large_values_and_its_large_key(database, sql):
     async with app.running():
         await sql.execute("insert into t values ($1, 1, $2)", key, big)
         await sql.execute("update t set n = 2")
-        await eventually(lambda: len(sent) == 2, 30)
+        await eventually(lambda: len(sent) == 2)
     assert sent == [(key, {"id": key, "n": n, "big": big}) for n in (1, 2)]
 
 
@@ -129,7 +129,7 @@ async def test_the_former_debezium_form_by_options(database, sql):
     app, sent = capturing(database, envelope="debezium", debezium=options)
     async with app.running():
         await sql.execute("insert into t values (1, 1.5, null, '1/2'); truncate t")
-        await eventually(lambda: len(sent) == 2, 30)
+        await eventually(lambda: len(sent) == 2)
     assert [(key, body["after"]) for key, body in sent] == [
         ("1", {"id": 1, "price": "1.50", "n": None, "at": "1/2"}),
         (None, None),
@@ -141,7 +141,7 @@ async def test_a_cloudevent_without_a_key_has_no_subject(database, sql):
     app, sent = capturing(database, envelope="cloudevents", operations=("insert",))
     async with app.running():
         await sql.execute("insert into t values (1)")
-        await eventually(lambda: sent, 30)
+        await eventually(lambda: sent)
     assert sent[0][1]["subject"] is None
 
 
@@ -158,10 +158,10 @@ async def test_a_refusing_target_shows_in_the_log_and_in_health(database, sql, m
         with monkeypatch.context() as patch:
             patch.setattr(App, "forward", refuse)
             await sql.execute("insert into t values (1)")
-            await eventually(lambda: len(tries) >= 3, 30)
+            await eventually(lambda: len(tries) >= 3)
             assert not app.health().ok
             assert "the disk is full" in repr(app.health())
-        await eventually(lambda: sent and app.health().ok, 30)
+        await eventually(lambda: sent and app.health().ok)
     assert caplog.text.count("the disk is full") == 1
 
 
@@ -177,7 +177,7 @@ async def test_a_change_that_cannot_be_encoded_is_one_dead_letter(database, sql,
 
     async with app.running():
         await sql.execute("insert into t values (1), (0), (2)")
-        await eventually(lambda: len(sent) == 2 and dead, 30)
+        await eventually(lambda: len(sent) == 2 and dead)
     assert ([key for key, _ in sent], dead) == (["1", "2"], [{"id": 0}])
 
 
@@ -187,5 +187,5 @@ async def test_a_truncation_and_a_new_key_overtake_nothing(database, sql):
     writes = ["insert into t values (1, 0)", "update t set n = 1", "update t set id = 2", "update t set n = 2"]
     async with app.running():
         await sql.execute(";".join([*writes, "truncate t", writes[0]]))
-        await eventually(lambda: len(sent) == 6, 30)
+        await eventually(lambda: len(sent) == 6)
     assert [key for key, _ in sent] == ["1", "1", "2", "2", None, "1"]

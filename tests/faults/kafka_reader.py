@@ -56,7 +56,7 @@ class Reader:
 
     async def has_seen(self, *bodies: bytes) -> None:
         """Wait until it has handled these, each at least once."""
-        await eventually(lambda: set(bodies) <= set(self.bodies), 20, f"{len(bodies)} messages are handled")
+        await eventually(lambda: set(bodies) <= set(self.bodies), message=f"{len(bodies)} messages are handled")
 
 
 async def _nothing(message: Message) -> None: ...

@@ -95,7 +95,7 @@ class Operator:
     async def catch_up(self, group, but=lambda number: False):
         await self.start(group)
         owed = self.accounts[group].owed
-        await eventually(lambda: all(map(but, owed)), 30, "lost")
+        await eventually(lambda: all(map(but, owed)), message="lost")
 
     async def enter(self, state):
         self.behind = state != "running"

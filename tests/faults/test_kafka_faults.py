@@ -89,11 +89,11 @@ async def test_a_compacted_topic_with_gaps_is_read_to_its_end(kafka: Kafka) -> N
             await producer.send_and_wait(topic, b"%d" % number, key=b"%d" % (number % 7), partition=0)
             if number % 20 == 19:
                 await asyncio.sleep(0.15)  # the segment is closed when it is older than that, and written to again
-    left = await eventually(lambda: compacted(kafka, topic, 60), 30, "the server has compacted it")
+    left = await eventually(lambda: compacted(kafka, topic, 60), message="the server has compacted it")
     group = new_name("group")
     async with reading(kafka, topic, group) as reader:
         await reader.has_seen(b"59")
-        await eventually(lambda: lag(kafka, topic, group), 10)
+        await eventually(lambda: lag(kafka, topic, group))
         await eventually(lambda: reader.group.parts[TopicPartition(topic, 0)].committed == 60)
         # It may have gone on compacting meanwhile: what is handled is among what was left, without repeats.
         assert set(reader.places) <= set(left)
@@ -124,7 +124,7 @@ async def test_markers_of_transactions_and_what_was_aborted_leave_no_lag(kafka: 
             await (producer.abort_transaction() if number % 2 else producer.commit_transaction())
         wanted = [b"%d.%d" % (number, each) for number in (0, 2, 4) for each in range(5)]
         await reader.has_seen(*wanted)
-        await eventually(lambda: no_lag(kafka, topic, group), 10, "the lag is 0")
+        await eventually(lambda: no_lag(kafka, topic, group), message="the lag is 0")
         # The last transaction was aborted: nothing follows its marker, and its end is committed all the same.
         assert sorted(reader.bodies) == sorted(wanted)
         assert reader.group.parts[TopicPartition(topic, 0)].committed == 36
@@ -191,10 +191,10 @@ async def test_a_topic_that_is_deleted_and_made_anew_is_read_from_its_beginning(
         await eventually(lambda: no_lag(kafka, topic, group))
         await kafka.delete_topic(topic)
         await kafka.create_topic(topic, 2)
-        await eventually(lambda: publishes(kafka, topic), 20, "it can be published to")
+        await eventually(lambda: publishes(kafka, topic), message="it can be published to")
         await publish(kafka, topic, numbered(100, 110), 1)
         await reader.has_seen(b"probe", *numbered(100, 110))
-        await eventually(lambda: no_lag(kafka, topic, group), 20)
+        await eventually(lambda: no_lag(kafka, topic, group))
         times = Counter(reader.bodies)
         assert [times[body] for body in numbered(100, 110)] == [1] * 10
         await eventually(lambda: reader.app.health().ok)
@@ -348,7 +348,7 @@ async def test_two_subscribers_of_one_process_share_a_group_by_topic(kafka: Kafk
         return len(source.group.parts)
 
     async with app.running():
-        await eventually(lambda: parts(0) == parts(1) == 3, 20)
+        await eventually(lambda: parts(0) == parts(1) == 3)
         for topic in topics:
             for partition in range(3):
                 await publish(kafka, topic, numbered(partition * 10, partition * 10 + 10), partition)
@@ -372,7 +372,7 @@ async def test_an_error_while_partitions_are_taken_over_is_told_and_the_source_o
 
         first.consumer.committed_offsets = fails  # type: ignore[method-assign]
         async with member(kafka, topic, group):
-            await eventually(lambda: pumps_of(reader.app)[0].counters.reopened == 1, 20)
+            await eventually(lambda: pumps_of(reader.app)[0].counters.reopened == 1)
         assert reader.group is not first
         assert first.failure is not None and "from the listener" in str(first.failure)
         await publish(kafka, topic, [b"after"])
@@ -395,7 +395,7 @@ async def test_a_message_that_never_finishes_does_not_stop_its_partition_until_t
     async with reading(kafka, topic, group, handle, workers=4, **limits) as reader:
         await publish(kafka, topic, numbered(0, 2000))
         part = reader.group.parts[partition]
-        await eventually(lambda: part.mark.open == 1 and part.full(**limits), 20, "it is not read further")
+        await eventually(lambda: part.mark.open == 1 and part.full(**limits), message="it is not read further")
         assert part.mark.position == 10
         # The window is looked at before a fetch, so it overshoots by at most one.
         assert 400 <= part.mark.window <= 400 + 500

@@ -12,9 +12,8 @@ import time
 from collections import Counter
 from functools import partial
 
-from tests.helpers import eventually
+from tests.helpers import PATIENCE, eventually
 
-PATIENCE = 40.0
 LOOK = 0.25
 """Seconds between two looks of a reader at its slot, in these histories."""
 

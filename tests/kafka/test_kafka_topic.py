@@ -367,7 +367,7 @@ async def test_a_compacted_topic_has_gaps_and_they_are_nobodys(kafka: Kafka) -> 
         for round_ in range(4):
             for key in (b"a", b"b", b"c"):
                 await fill(kafka, name, numbers(range(10 * round_, 10 * round_ + 10)), key=key)
-        kept = await eventually(lambda: compacted(kafka, name, 4 * 30), 30.0)
+        kept = await eventually(lambda: compacted(kafka, name, 4 * 30))
         await one.source.seek("earliest")
         taken = await one.take(1)
         while offsets(taken)[-1] != (0, kept[-1]):

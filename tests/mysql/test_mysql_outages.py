@@ -7,7 +7,7 @@ import pytest
 
 from streamfw import App, subscriber
 from streamfw.jobs import JobFailed, Jobs
-from tests.helpers import eventually
+from tests.helpers import PATIENCE, eventually
 from tests.services.mysql import own
 from tests.transactions.sites import Site
 
@@ -112,8 +112,8 @@ async def test_only_its_job_suffers_from_a_result_beyond_the_packet_size(site, t
         await app.publish("orders", 700_000, message_id="large")
         await app.publish("orders", 500_000, message_id="fits")
         with pytest.raises(JobFailed, match="max_allowed_packet"):
-            await jobs.result("large", str, timeout=20)
-        assert len(await jobs.result("fits", str, timeout=20)) == 500_000
+            await jobs.result("large", str, timeout=PATIENCE)
+        assert len(await jobs.result("fits", str, timeout=PATIENCE)) == 500_000
         assert (await jobs.get("large")).state == "done"
 
 

@@ -22,7 +22,7 @@ from examples.webhooks.report import make_report
 from examples.webhooks.store import MemoryStore, Stored
 from examples.webhooks.traffic import BROKEN, Webhook, load
 from streamfw import Message
-from tests.helpers import eventually_blocking
+from tests.helpers import PATIENCE, eventually_blocking
 from tests.services.kafka import Kafka
 from tests.services.nats import Nats
 from tests.services.postgres import Postgres
@@ -108,7 +108,7 @@ def test_demo_that_is_interrupted_leaves_nothing_behind(home: Path, how: signal.
     try:
         workers = eventually_blocking(lambda: two_workers_on(home, demo.pid))
         demo.send_signal(how)
-        assert demo.wait(timeout=40) == (-signal.SIGKILL if how == signal.SIGKILL else 130)
+        assert demo.wait(timeout=PATIENCE) == (-signal.SIGKILL if how == signal.SIGKILL else 130)
     finally:
         demo.kill()
         demo.wait()

@@ -27,13 +27,13 @@ import psycopg
 import pytest
 import yaml
 
-from tests.helpers import eventually_blocking
+from tests.helpers import PATIENCE, eventually_blocking
 from tests.newcomer.blocks import ROOT
 from tests.services._homes import free_port
 from tests.services.kafka import Kafka
 from tests.services.postgres import Postgres
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.slow
 Start = Callable[..., "subprocess.Popen[bytes]"]
 URL = "STREAMFW_BROKERS__DEFAULT__URL"
 
@@ -87,7 +87,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
 def fetched(url: str, data: dict[str, str] | None = None) -> Any:
     body = None if data is None else urllib.parse.urlencode(data).encode()
     try:
-        with urllib.request.urlopen(url, body, timeout=20) as answer:
+        with urllib.request.urlopen(url, body, timeout=PATIENCE) as answer:
             return json.loads(answer.read())
     except urllib.error.HTTPError as error:
         raise AssertionError(error.read().decode()[:2000]) from None
@@ -194,7 +194,7 @@ def test_kafka_to_postgres(folder: Path, kafka: Kafka, database: Postgres, start
         finally:
             await connection.close()
 
-    eventually_blocking(lambda: sorted(asyncio.run(stored())) == sorted(sent), 30, "all messages are in the table")
+    eventually_blocking(lambda: sorted(asyncio.run(stored())) == sorted(sent), message="all messages are in the table")
 
 
 @pytest.mark.parametrize("folder", ["deploy"], indirect=True)
@@ -208,7 +208,7 @@ def test_the_container_runs_and_is_healthy(folder: Path, start: Start) -> None:
     assert check[:2] == ["python", "-c"]
     probe = [sys.executable, "-c", check[2].replace("8080", str(port))]
     eventually_blocking(
-        lambda: subprocess.run(probe, capture_output=True, timeout=20).returncode == 0, 60, "it is healthy"
+        lambda: subprocess.run(probe, capture_output=True, timeout=PATIENCE).returncode == 0, 60, "it is healthy"
     )
 
 

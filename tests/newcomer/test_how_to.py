@@ -34,7 +34,7 @@ from .blocks import ROOT, Page
 from .test_docs import empty_directory  # noqa: F401
 from .test_examples import URL, free_port, run
 
-pytestmark = [pytest.mark.timeout(180), pytest.mark.usefixtures("empty_directory")]
+pytestmark = pytest.mark.usefixtures("empty_directory")
 HERE = Path()
 
 

@@ -26,7 +26,7 @@ from streamfw.broker import Broker, Subscription
 from streamfw.errors import BrokerError
 from streamfw.message import ERROR_TYPE, ORIGIN, ORIGIN_ATTEMPT, ORIGIN_GROUP, Outgoing
 from streamfw.testing.conformance import BrokerConformance, PromiseConformance
-from tests.helpers import eventually, eventually_blocking
+from tests.helpers import PATIENCE, eventually, eventually_blocking
 
 from .blocks import ROOT, Page
 
@@ -125,7 +125,6 @@ def test_the_example_runs_the_whole_suite_and_overrides_none_of_it() -> None:
         assert getattr(TestFileBroker, name) is getattr(BrokerConformance, name)
 
 
-@pytest.mark.timeout(180)  # three interpreters, on a machine that is busy with other tests
 def test_a_stranger_runs_it_from_a_copy_of_the_example(project: Path) -> None:
     """In a directory of its own, with pytest's defaults: all of it is found; one test of each level is run."""
     chosen = ["test_a_delivery_carries_what_was_published", "test_a_handler_gets_what_the_app_published"]
@@ -149,9 +148,9 @@ def test_the_commands_of_the_page(project: Path) -> None:
     published = call(project, [*BEGIN, "streamfw.cli", *publish[1:]], variables)
     assert published.returncode == 0, published.stderr
     with running([*BEGIN, "streamfw.cli", *run[1:]], project, variables) as process:
-        eventually_blocking(lambda: "shipping tea" in (project / "output").read_text(), 20)
+        eventually_blocking(lambda: "shipping tea" in (project / "output").read_text())
         process.send_signal(signal.SIGTERM)
-        assert process.wait(20) == 0, (project / "output").read_text()
+        assert process.wait(PATIENCE) == 0, (project / "output").read_text()
 
 
 def test_its_options_in_the_configuration(project: Path) -> None:
@@ -172,7 +171,6 @@ def test_its_options_in_the_configuration(project: Path) -> None:
 # What the page says beyond the suite
 
 
-@pytest.mark.timeout(120)
 async def test_a_message_that_kills_its_process_takes_no_other_along(project: Path, broker: Broker) -> None:
     """Among 40, one kills every process that handles it: it is the only dead letter, after its three attempts."""
     async with broker.connect() as connection:
@@ -192,10 +190,10 @@ async def test_a_message_that_kills_its_process_takes_no_other_along(project: Pa
 
     while True:
         with running([sys.executable, "worker.py"], project, variables) as process:
-            await eventually(lambda: process.poll() is not None or done(), 40)
+            await eventually(lambda: process.poll() is not None or done())
             if process.poll() is None:
                 process.terminate()
-                assert process.wait(20) == 0
+                assert process.wait(PATIENCE) == 0
                 break
             assert process.returncode == -signal.SIGKILL, (project / "output").read_text()
         deaths += 1

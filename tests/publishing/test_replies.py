@@ -15,7 +15,7 @@ from streamfw.memory.broker import MemoryBroker
 from streamfw.message import new_message_id
 from streamfw.testing.synthetic import PositionalBroker
 from streamfw_postgres import PostgresBroker
-from tests.helpers import eventually, reply_inboxes_of
+from tests.helpers import PATIENCE, eventually, reply_inboxes_of
 from tests.services.postgres import Postgres
 
 
@@ -46,8 +46,8 @@ async def test_two_apps_ask_the_same_service(broker: Broker) -> None:
         App(name="another", brokers={"default": broker}).running() as another,
     ):
         answers = await asyncio.gather(
-            *(asker.request(Query(n), int, timeout=20) for n in range(50)),
-            *(another.request("double", Query(n), int, timeout=20) for n in range(100, 150)),
+            *(asker.request(Query(n), int, timeout=PATIENCE) for n in range(50)),
+            *(another.request("double", Query(n), int, timeout=PATIENCE) for n in range(100, 150)),
         )
     assert answers == [2 * n for n in (*range(50), *range(100, 150))]
 
@@ -67,7 +67,7 @@ async def test_an_answer_after_the_deadline_is_counted_and_not_delivered(broker:
         (inbox,) = reply_inboxes_of(app)
         await eventually(lambda: inbox.late == 1)
         assert inbox.waiting == 0
-        assert await app.request("slow", Query(2), int, timeout=20) == 1
+        assert await app.request("slow", Query(2), int, timeout=PATIENCE) == 1
 
 
 async def test_nothing_is_a_reply_too_and_an_outcome_is_none(broker: Broker) -> None:
@@ -79,15 +79,15 @@ async def test_nothing_is_a_reply_too_and_an_outcome_is_none(broker: Broker) -> 
         return Retry(after=0.01) if query.number == 2 and message.attempt == 1 else None
 
     async with App(find, brokers={"default": broker}).running() as app:
-        assert await app.request("find", Query(1), int | None, timeout=20) is None  # type: ignore[arg-type]
-        assert await app.request("find", Query(2), int | None, timeout=20) is None  # type: ignore[arg-type]
+        assert await app.request("find", Query(1), int | None, timeout=PATIENCE) is None  # type: ignore[arg-type]
+        assert await app.request("find", Query(2), int | None, timeout=PATIENCE) is None  # type: ignore[arg-type]
     assert attempts == [1, 1, 2]
 
 
 async def test_a_reply_that_is_something_else(broker: Broker) -> None:
     async with App(double, brokers={"default": broker}).running() as app:
         with pytest.raises(DecodeError, match="the reply to the request to 'double'"):
-            await app.request("double", Query(1), str, timeout=20)
+            await app.request("double", Query(1), str, timeout=PATIENCE)
 
 
 async def test_a_reply_goes_only_where_the_handler_allows(broker: Broker) -> None:
@@ -117,14 +117,14 @@ async def test_a_reply_goes_only_where_the_handler_allows(broker: Broker) -> Non
 async def test_an_inbox_leaves_nothing_behind_and_nobody_keeps_what_comes_for_it(broker: Broker) -> None:
     async with App(double, name="service", brokers={"default": broker}).running() as service:
         async with App(name="asker", brokers={"default": broker}).running() as app:
-            assert await app.request("double", Query(1), int, timeout=20) == 2
+            assert await app.request("double", Query(1), int, timeout=PATIENCE) == 2
             (inbox,) = reply_inboxes_of(app)
         late = Outgoing(name=inbox.address, body=b"2", message_id=new_message_id(), kept=False)
         (error,) = await service.connection().publish([late])
         assert isinstance(error, Unroutable)
         # A request whose asker is gone is handled, and its reply dropped: it does not come back.
         await service.publish("double", Query(5), reply_to=inbox.address, correlation_id="c", message_id="gone")
-        assert await service.request("double", Query(2), int, timeout=20) == 4
+        assert await service.request("double", Query(2), int, timeout=PATIENCE) == 4
         assert service.health().ok
 
 

@@ -72,7 +72,7 @@ def source_of(one: Member) -> RabbitSource:
 
 async def send(connection: RabbitConnection, *messages: Outgoing) -> list[type[PublishError] | None]:
     """Publish in one call; the kinds of the answers."""
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(PATIENCE):
         answers = await connection.publish(messages)
     assert len(answers) in (0, len(messages))
     return [None if one is None else type(one) for one in answers] or [None] * len(messages)

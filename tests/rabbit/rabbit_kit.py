@@ -10,7 +10,7 @@ from typing import Any, Literal, TypeAlias
 from streamfw_rabbit.amqp.channel import Answer, Channel, Properties, RawDelivery, Receipts
 from streamfw_rabbit.amqp.supervisor import ConnectionOptions, ConnectionSupervisor, ServerConnection
 from streamfw_rabbit.errors import Closed
-from tests.helpers import eventually
+from tests.helpers import PATIENCE, eventually
 from tests.services.rabbit import Rabbit
 
 TransportName: TypeAlias = Literal["aiormq", "fast"]
@@ -159,7 +159,7 @@ def send(channel: Channel, key: str, *bodies: bytes, exchange: str = "", **prope
 
 
 async def publish(channel: Channel, key: str, *bodies: bytes, **more: Any) -> Sequence[Answer]:
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(PATIENCE):
         return await send(channel, key, *bodies, **more).wait()
 
 

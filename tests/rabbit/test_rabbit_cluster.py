@@ -23,7 +23,7 @@ from tests.services import rabbit as services
 from tests.services.rabbit import OwnCluster
 
 # The first one starts three nodes.
-pytestmark = [pytest.mark.xdist_group("rabbit-cluster"), pytest.mark.timeout(180)]
+pytestmark = pytest.mark.xdist_group("rabbit-cluster")
 
 SOME = 200
 Role = Literal["follower", "connected", "leader"]
@@ -64,8 +64,8 @@ class Traffic:
     async def more(self, count: int = SOME) -> None:
         """Wait until so many more were confirmed, and all of them handled."""
         goal = self.confirmed + count
-        await eventually(lambda: self.confirmed >= goal, 40)
-        await eventually(lambda: all(self.handled[number] for number in range(goal)), 40)
+        await eventually(lambda: self.confirmed >= goal)
+        await eventually(lambda: all(self.handled[number] for number in range(goal)))
 
 
 async def cast(three: OwnCluster, role: Role, queue: str) -> tuple[int, int]:

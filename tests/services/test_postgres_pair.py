@@ -10,7 +10,6 @@ ROWS = "select array_agg(id order by id) from t"
 
 
 @pytest.mark.postgres
-@pytest.mark.timeout(180)
 async def test_each_step():
     async with pair(BEFORE_UPGRADE) as servers:
         await servers.configure(sync_slots=True, hold_back=True)

@@ -19,6 +19,7 @@ import pytest
 from aiormq.abc import AbstractChannel, AbstractConnection
 from aiormq.exceptions import ChannelAccessRefused
 
+from tests.helpers import PATIENCE
 from tests.services import rabbit as services
 from tests.services._homes import free_port, is_free
 from tests.services._rabbit_root import programs
@@ -76,7 +77,7 @@ async def connected(url: str, ca: Path | None = None) -> AsyncIterator[AbstractC
 
 async def closed(connection: AbstractConnection) -> None:
     """Wait until the server closed it."""
-    await asyncio.wait([connection.closing], timeout=10)
+    await asyncio.wait([connection.closing], timeout=PATIENCE)
     assert connection.closing.done()
 
 

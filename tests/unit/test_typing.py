@@ -36,7 +36,6 @@ def write_tutorial(folder: Path) -> list[Path]:
 
 @pytest.mark.tools
 @pytest.mark.repetition  # `make lint` runs the same checkers
-@pytest.mark.timeout(180)
 @pytest.mark.parametrize("checker", CHECKERS)
 def test_a_users_program(checker: str, tmp_path: Path) -> None:
     command = [sys.executable, *CHECKERS[checker]]

@@ -3,12 +3,8 @@
 The leases are longer than the tests, so no message waits for one either.
 """
 
-import asyncio
 import re
-import time
 from itertools import count
-
-import asyncpg
 
 from .cell import CELLS, cells, refusal
 from .links import link_of
@@ -48,19 +44,13 @@ async def test_a_claim_whose_answer_is_lost_uses_no_attempt(cell):
     cell.assert_order(items)
 
 
-@cells("", ["postgres_own_lease-key", "mysql_own_lease-key"])
+@cells("", ["mysql_own_lease-key"])
 async def test_a_lease_column_in_whole_seconds_returns_the_attempt_before_the_lease_ends(cell, request):
-    if cell.form.startswith("mysql"):
-        request.getfixturevalue("mysql").sql("alter table job modify leased_until timestamp null")
-    else:
-        sql = await asyncpg.connect(cell.site.url)
-        await sql.execute("alter table job alter leased_until type timestamptz(0)")
-        await sql.close()
+    """Postgres compares times to find such a row, so tests/rows/test_coarse_leases.py stops its clocks."""
+    request.getfixturevalue("mysql").sql("alter table job modify leased_until timestamp null")
     async with link_of(cell) as (link, start_behind_link):
         await start_behind_link(attempts=2, lease=9)
         await cell.fence()
-        # Near a full second, a statement that is 0.1 s late is rounded like another claim's, so the row is left alone.
-        await asyncio.sleep((0.4 - time.time()) % 1)
         lost = lose_a_claim(cell, link.proxy)
         (item,) = await cell.publish(cell.item(MARK))
         await cell.until("the answer is lost", lost.is_set)

@@ -124,9 +124,9 @@ async def test_what_waits_in_a_retry_topic_is_told_apart(kafka: Kafka) -> None:
             assert there.retry and there.due is not None and 3500 < there.due - time.time() <= 3702
             return bool(there.due - time.time() < 3701)
 
-        await eventually(told, 20)
+        await eventually(told)
         said = "1 partition, lag 0; retry topic: 1 partition, lag 2"
-        await eventually(lambda: source_of(app).health().detail == said, 20)
+        await eventually(lambda: source_of(app).health().detail == said)
     async with broker_of(kafka).connect() as opened:  # and when it does not run
         connection = opened
         (found,) = await connection.status([group_name])

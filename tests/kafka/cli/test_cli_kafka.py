@@ -57,7 +57,7 @@ async def test_status_shows_what_each_group_has_read_and_what_holds_it(kafka: Ka
             assert partition["member"] == found["members"][0]["member_id"]
             return held.items() <= partition.items() and bool(partition["since"] > 1.7e9)
 
-        await eventually(told, 15)
+        await eventually(told)
         code, out, _ = await asyncio.to_thread(run, "kafka", "status", "--group", group)
         assert code == 0
         assert f"{group}: Stable, 1 member" in out

@@ -18,7 +18,7 @@ from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, Parti
 from streamfw.testing.conformance._kit import Member
 from streamfw_kafka import KafkaBroker, Topic
 from streamfw_kafka.consume.membership import Membership
-from tests.helpers import eventually
+from tests.helpers import PATIENCE, eventually
 from tests.kafka.kafka_apps import (
     GROUP,
     QUICK,
@@ -220,7 +220,7 @@ async def test_two_processes_with_one_static_member_are_told(kafka: Kafka) -> No
     async with AsyncExitStack() as stack:
         both = [await entered(stack, partial(static, kafka, name, group, "same")) for _ in range(2)]
         polls = [asyncio.create_task(poll_for_ever(one)) for one in both]
-        done, _ = await asyncio.wait(polls, timeout=30.0, return_when=asyncio.FIRST_COMPLETED)
+        done, _ = await asyncio.wait(polls, timeout=PATIENCE, return_when=asyncio.FIRST_COMPLETED)
         for poll in polls:
             poll.cancel()
         errors = [poll.exception() for poll in done]

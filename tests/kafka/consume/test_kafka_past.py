@@ -168,7 +168,6 @@ FORMS = ("group", "unfinished", "partitions", "latest", "retry", "transactional"
 
 
 @pytest.mark.postgres
-@pytest.mark.timeout(280)
 @pytest.mark.parametrize(
     "kinds",
     [
@@ -315,7 +314,6 @@ async def test_a_server_with_1024_bytes_keeps_attempts_and_finished_offsets(serv
 
 
 @pytest.mark.long
-@pytest.mark.timeout(280)
 async def test_the_offsets_of_fixed_partitions_outlive_the_retention(services_directory):
     settings = {"offsets.retention.minutes": "1", "offsets.retention.check.interval.ms": "1000"}
     with servers.own(servers.ONE, services_directory, settings=settings) as server:

@@ -302,7 +302,7 @@ async def test_one_long_pause_holds_up_no_short_ones_and_a_restart_repeats_none(
     async with app_of(kafka, handle, **limits).running():
         await eventually(lambda: len(again) == 300, 60.0)
         await fill(kafka, name, numbers(range(301, 331)))
-        await eventually(lambda: len(again) == 330, 20.0)
+        await eventually(lambda: len(again) == 330)
         await all_committed(kafka, name)
     assert sorted(again) == list(range(1, 331))
     async with app_of(kafka, handle, **limits).running() as app:
@@ -326,7 +326,7 @@ async def test_more_long_pauses_than_there_is_room_for_hold_up_no_short_one(kafk
 
     await fill(kafka, name, numbers(range(210)))
     async with app_of(kafka, handle, open_limit=20, partitions=1).running():
-        await eventually(lambda: len(again) == 10, 30.0)
+        await eventually(lambda: len(again) == 10)
     assert sorted(again) == list(range(200, 210))
 
 
@@ -352,7 +352,7 @@ async def test_what_waits_is_bounded_by_bytes(kafka: Kafka, monkeypatch: pytest.
 
     await fill(kafka, name, bodies)
     async with app_of(kafka, handle).running():
-        await eventually(lambda: len(done) == 40, 20.0)
+        await eventually(lambda: len(done) == 40)
     assert sorted(done) == list(range(40))
     assert 50_000 <= max(sizes) < 50_000 + 2 * 10_000  # one getmany brings two
 
@@ -414,11 +414,11 @@ async def test_a_retry_that_cannot_be_published_keeps_the_original(kafka: Kafka)
         await all_committed(kafka, name)
         await kafka.delete_topic(retry)
         await fill(kafka, name, numbers(range(3)))
-        await eventually(lambda: "publishing to its retry topic" in health_of(app), 20.0)
+        await eventually(lambda: "publishing to its retry topic" in health_of(app))
         assert (await committed(kafka, name)).get(0, 0) <= 1
         await kafka.create_topic(retry, 1)
         await all_committed(kafka, name)
-        await eventually(lambda: 2 in seen.attempts, 20.0)
+        await eventually(lambda: 2 in seen.attempts)
     assert [(m.body, a) for m, a in zip(seen.messages, seen.attempts, strict=True) if m.body == b"1"][-1] == (b"1", 2)
 
 
@@ -439,9 +439,9 @@ async def test_a_retry_while_the_server_is_away_is_kept(own_kafka: OwnKafka) -> 
     app = app_of(kafka, handle, publish_timeout=2.0, request_timeout=2.0)
     async with app.running():
         await again.wait()
-        await eventually(lambda: not app.health().ok, 20.0)
+        await eventually(lambda: not app.health().ok)
         await asyncio.to_thread(own_kafka.start)
-        await eventually(lambda: [m.body for m in seen.messages].count(b"1") >= 2, 30.0)
+        await eventually(lambda: [m.body for m in seen.messages].count(b"1") >= 2)
         await all_committed(kafka, name)
         await all_committed(kafka, f"{name}.{GROUP}.retry")
     assert {m.body for m in seen.messages} == {b"0", b"1", b"2"}

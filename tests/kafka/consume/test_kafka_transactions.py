@@ -201,9 +201,9 @@ async def test_a_producer_that_was_fenced_repeats_nothing_that_is_seen(kafka: Ka
 
     app = App(handle, brokers={"default": broker_of(kafka)})
     async with app.running():
-        await eventually(lambda: len(handled) == 200, 30)
+        await eventually(lambda: len(handled) == 200)
         source: Any = pumps_of(app)[0].source
-        await eventually(lambda: sum(part.committed for part in source.group.parts.values()) == 200, 30)
+        await eventually(lambda: sum(part.committed for part in source.group.parts.values()) == 200)
     assert await seen(kafka, receipts) == list(range(200))
     assert handled[50] > 1  # it was rolled back
     assert handled[101] > 1
@@ -352,7 +352,7 @@ async def test_two_members_hand_partitions_over_between_transactions(kafka: Kafk
         await eventually(lambda: len(done) > 50)
         async with member().running():
             await eventually(lambda: len(done) > 200)
-        await eventually(lambda: len(done) == 400, 30)
+        await eventually(lambda: len(done) == 400)
     assert await seen(kafka, receipts) == list(range(400))
 
 

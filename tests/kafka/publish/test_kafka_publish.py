@@ -801,7 +801,7 @@ async def publish_through_restarts(own_kafka: OwnKafka) -> None:
         tasks.append(asyncio.create_task(asker()))
         for ends in ((own_kafka.restart,), (own_kafka.kill, own_kafka.start), ()):
             enough = len(stored) + 200
-            await eventually(lambda enough=enough: len(stored) > enough, 30)  # type: ignore[misc]
+            await eventually(lambda enough=enough: len(stored) > enough)  # type: ignore[misc]
             for end in ends:
                 await asyncio.to_thread(end)
         going = False
@@ -841,7 +841,7 @@ async def test_the_loss_of_a_leader_is_nothing_to_who_publishes(own_kafka_cluste
             (answer,) = await it.publish(careful, b"1", key="k") or [None]
             return type(answer) is Unavailable and "NOT_ENOUGH_REPLICAS" in str(answer)
 
-        await eventually(refused, 30)
+        await eventually(refused)
     records = await read(kafka, topic)
     assert len(records) == published
     by_key: dict[bytes, list[int]] = defaultdict(list)

@@ -15,7 +15,7 @@ from streamfw_postgres import PostgresBroker
 from streamfw_postgres.consume import depth
 from streamfw_postgres.queue import Form
 from streamfw_postgres.schema.queues import QUEUES
-from tests.helpers import eventually
+from tests.helpers import BEFORE_TIMERS, eventually
 from tests.postgres.postgres_kit import Kit, bodies, fetch, kit, outgoing, settle
 from tests.services.postgres import Postgres
 
@@ -233,4 +233,4 @@ async def test_a_running_group_that_was_forgotten_comes_back(
         await on.connection.withdraw("q", "g")
         await eventually(lambda: on.sql.fetchval("select count(*) from streamfw.consumer where grp = 'g'"))
         await on.publish("q", b"1")
-        assert bodies(await asyncio.wait_for(waiting, 10)) == [b"1"]
+        assert bodies(await asyncio.wait_for(waiting, BEFORE_TIMERS)) == [b"1"]

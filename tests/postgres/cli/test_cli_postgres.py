@@ -15,7 +15,7 @@ import pytest
 from streamfw_postgres import Wal
 from streamfw_postgres.schema.queues import QUEUES
 from tests.commands.cli_kit import Run, commands_on
-from tests.helpers import eventually_blocking
+from tests.helpers import PATIENCE, eventually_blocking
 from tests.services.postgres import Postgres
 
 pytestmark = pytest.mark.slow
@@ -203,19 +203,19 @@ def test_a_service_of_two_processes(run: Run, tmp_path: Path) -> None:
         service = subprocess.Popen(command, cwd=tmp_path, stdin=subprocess.DEVNULL, stdout=file, stderr=file)
     try:
         shipped = tmp_path / "shipped"
-        eventually_blocking(lambda: shipped.exists() and len(shipped.read_text().splitlines()) == 50, 30)
-        eventually_blocking(lambda: bad in run("dlq", "list", "orders.dead")[1], 30)
+        eventually_blocking(lambda: shipped.exists() and len(shipped.read_text().splitlines()) == 50)
+        eventually_blocking(lambda: bad in run("dlq", "list", "orders.dead")[1])
         code, out, _ = run("dlq", "show", "orders.dead", "--id", bad)
         assert code == 0
         assert "orders (group shop)" in out
         assert "ValueError: no item" in out
         assert json.loads(out[out.index("{") :]) == {"no": "thing"}
         assert run("dlq", "requeue", "orders.dead", "--id", bad) == (0, "1 put back.\n", "")
-        eventually_blocking(lambda: bad in run("dlq", "list", "orders.dead")[1], 30)
+        eventually_blocking(lambda: bad in run("dlq", "list", "orders.dead")[1])
         assert run("dlq", "purge", "orders.dead", "--all", "--yes") == (0, "1 discarded.\n", "")
         assert run("dlq", "list", "orders.dead") == (0, "orders.dead is empty.\n", "")
         os.kill(service.pid, signal.SIGTERM)
-        assert service.wait(timeout=30) == 0, log.read_text()
+        assert service.wait(timeout=PATIENCE) == 0, log.read_text()
     finally:
         if service.poll() is None:
             service.kill()

@@ -14,7 +14,6 @@ from tests.services.postgres import Postgres
 AT_ONCE = Backoff(first=0.01, factor=1, max=0.01)
 
 
-@pytest.mark.timeout(90)
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
 async def test_a_handler_that_closes_its_connection_comes_to_an_end(database: Postgres, form: Any) -> None:
     seen: list[int] = []

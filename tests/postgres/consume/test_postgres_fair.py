@@ -13,7 +13,7 @@ from streamfw.outcome import DeadLetter, Retry
 from streamfw_postgres import Queue
 from streamfw_postgres.consume.queue_source import QueueSource
 from streamfw_postgres.schema.fair import FIRST_TURN, LAST_TURN
-from tests.helpers import eventually
+from tests.helpers import PATIENCE, eventually
 from tests.postgres.postgres_kit import Kit, ack, bodies, fetch, kit, outgoing, settle
 from tests.services.postgres import Postgres
 
@@ -32,7 +32,7 @@ async def handled(source: QueueSource, count: int, at_once: int = 100) -> list[b
     """Fetch and acknowledge `count` messages."""
     found: list[bytes] = []
     while len(found) < count:
-        some = await asyncio.wait_for(fetch(source, min(at_once, count - len(found))), 10)
+        some = await asyncio.wait_for(fetch(source, min(at_once, count - len(found))), PATIENCE)
         assert await ack(source, some) == ()
         found += bodies(some)
     return found
@@ -125,7 +125,7 @@ async def test_after_the_last_turn_messages_are_handled_in_their_order(database:
 
         await eventually(restarted)
         await publish(on, {"a": 1})
-        assert bodies(await asyncio.wait_for(waiting, 5)) == [b"a"]
+        assert bodies(await asyncio.wait_for(waiting, PATIENCE)) == [b"a"]
         assert await on.sql.fetchval("select priority from streamfw.message") == FIRST_TURN + 1
 
 

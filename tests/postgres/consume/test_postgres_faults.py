@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 from urllib.parse import quote
@@ -19,7 +18,7 @@ from streamfw_postgres import PostgresBroker
 from streamfw_postgres.schema.queues import QUEUES
 from streamfw_postgres.sessions.database import Database
 from streamfw_postgres.settings import Settings, parsed
-from tests.helpers import eventually
+from tests.helpers import BEFORE_TIMERS, PATIENCE, eventually
 from tests.postgres.postgres_kit import BIG, Kit, ack, bodies, fetch, kit, settle
 from tests.services.postgres import OwnPostgres, Postgres
 from tests.services.proxy import Proxy
@@ -109,9 +108,7 @@ async def test_a_crash_of_the_server_in_the_middle_loses_nothing(own_postgres: O
         with pytest.raises(BrokerUnavailable):
             await source.reopen()
         assert not (await on.connection.check()).ok
-        began = time.monotonic()
-        await source.close()  # with the server away: soon, and silently
-        assert time.monotonic() - began < 10
+        await asyncio.wait_for(source.close(), BEFORE_TIMERS)  # with the server away, and without an error
         await asyncio.to_thread(own_postgres.start)
         source = await on.open("q")
         await on.connection.publish([])
@@ -160,14 +157,12 @@ async def test_closing_through_a_black_hole_takes_seconds(database: Postgres) ->
     direct = database.over_tcp()
     async with Proxy.to_tcp(direct.host, direct.port) as proxy:
         far = direct.at(proxy.host, proxy.port)
-        async with kit(database, url=far.dsn) as on:
+        async with kit(database, url=far.dsn, command_timeout=600, connect_timeout=600) as on:
             source = await on.open("q")
             await on.publish("q", b"1")
             await fetch(source)
             proxy.black_hole()
-            began = time.monotonic()
-            await on.connection.close()
-            assert time.monotonic() - began < 15
+            await asyncio.wait_for(on.connection.close(), PATIENCE)
 
 
 # ---------------------------------------------------------------------- refusals

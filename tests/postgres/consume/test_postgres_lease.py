@@ -17,7 +17,7 @@ from streamfw.errors import LeaseLost
 from streamfw.message import ERROR, ERROR_TYPE, LETTER_TO, ORIGIN, ORIGIN_ATTEMPT, ORIGIN_GROUP, Headers
 from streamfw.outcome import ACK, RELEASE, DeadLetter, Drop, Retry
 from streamfw_postgres import PostgresBroker, Queue
-from tests.helpers import eventually
+from tests.helpers import BEFORE_TIMERS, eventually
 from tests.postgres.postgres_kit import BIG, Kit, abandon, ack, bodies, fetch, kit, outgoing, settle
 from tests.services.postgres import Postgres
 
@@ -303,7 +303,7 @@ async def test_close_gives_back_at_once_without_an_attempt(on: Kit) -> None:
     await ack(source, got[:100])
     pending = asyncio.create_task(fetch(other, 300))
     await source.close()
-    again = await asyncio.wait_for(pending, 5)
+    again = await asyncio.wait_for(pending, BEFORE_TIMERS)
     assert {d.id for d in again} == {d.id for d in got[100:]}
     assert {d.attempt for d in again} == {1}
 
@@ -402,7 +402,7 @@ async def test_when_the_database_is_away_for_longer_than_the_lease_all_is_lost(o
     await on.publish("q", b"1")
     (delivery,) = await fetch(source)
     on.connection._access.renewing.close()  # nothing is renewed any more
-    await eventually(lambda: delivery.lost, 5)
+    await eventually(lambda: delivery.lost, BEFORE_TIMERS)
     assert not source.out.rows
 
 

@@ -15,7 +15,7 @@ from streamfw.features.limits.limiter import Limiter
 from streamfw_postgres import PostgresBroker, Queue
 from streamfw_postgres.consume.queue_source import QueueSource
 from streamfw_postgres.queue import Form
-from tests.helpers import eventually
+from tests.helpers import BEFORE_TIMERS, eventually
 from tests.postgres.postgres_kit import Handing, Kit, abandon, bodies, fetch, kit
 from tests.services.postgres import Postgres
 
@@ -73,7 +73,7 @@ async def test_those_without_a_permit_stand_by(on: Kit) -> None:
         idle.wake(rescan=True)
         return _counts(rest) == [1]
 
-    await eventually(taken_over, 20)  # before the lease would end by itself
+    await eventually(taken_over, BEFORE_TIMERS)  # before the lease would end by itself
 
 
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
@@ -88,7 +88,7 @@ async def test_who_has_no_permit_any_more_gives_back_what_has_not_begun(on: Kit,
     first.wake(rescan=True)
     second.wake(rescan=True)
     await eventually(lambda: _counts(two) == [1])
-    assert sorted(bodies(await asyncio.wait_for(fetch(second), 5))) == [b"1", b"2"]
+    assert sorted(bodies(await asyncio.wait_for(fetch(second), BEFORE_TIMERS))) == [b"1", b"2"]
 
 
 async def test_several_limits_are_shared_in_proportion(on: Kit) -> None:
@@ -111,6 +111,6 @@ async def test_a_rate_over_several_apps(database: Postgres) -> None:
         await apps[0].publish_many("calls", range(60))
         await eventually(lambda: len(begun) >= 20)
         async with apps[2].running():
-            await eventually(lambda: len(begun) == 60, 30)
+            await eventually(lambda: len(begun) == 60)
     # Each process counts from when its own handlers began, so the loop's delays show.
     assert all(later - earlier >= 0.45 for earlier, later in zip(begun, begun[10:], strict=False))

@@ -17,7 +17,7 @@ from streamfw_postgres import PostgresBroker, Queue
 from streamfw_postgres.consume.queue_source import QueueSource
 from streamfw_postgres.consume.shards import Shards
 from streamfw_postgres.schema.members import ALL_SHARDS
-from tests.helpers import eventually
+from tests.helpers import BEFORE_TIMERS, PATIENCE, eventually
 from tests.postgres.postgres_kit import Handing, Kit, RecordingPump, abandon, ack, bodies, fetch, kit, outgoing, settle
 from tests.services.postgres import Postgres
 
@@ -156,7 +156,7 @@ async def test_a_new_member_gets_messages_that_have_not_begun(on: Kit) -> None:
     assert await ack(first, [running, *pump.waiting]) == ()
     assert await ack(second, moved) == ()
     if await on.count():  # the second message of the running one's key, which has moved now
-        await ack(second, await asyncio.wait_for(fetch(second), 5))
+        await ack(second, await asyncio.wait_for(fetch(second), BEFORE_TIMERS))
     assert await on.count() == 0
 
 
@@ -174,7 +174,7 @@ async def test_a_key_moves_when_its_running_messages_are_settled(on: Kit) -> Non
     await asyncio.sleep(0.2)
     assert not early.done(), "all keys still have a message in work"
     assert await ack(first, running) == ()
-    got = bodies(await asyncio.wait_for(early, 5)) + bodies(await fetch(first))
+    got = bodies(await asyncio.wait_for(early, BEFORE_TIMERS)) + bodies(await fetch(first))
     assert sorted(got) == sorted(f"{key} 2".encode() for key in KEYS)
 
 
@@ -261,7 +261,7 @@ async def test_others_do_not_wait_behind_a_long_backlog_of_one_key(on: Kit) -> N
     await asyncio.sleep(0.2)
     assert not waiting.done(), "30 are left of the hot key"
     assert await ack(source, hot[70:]) == ()
-    assert [int(body) for body in bodies(await asyncio.wait_for(waiting, 5))] == list(range(101, 201))
+    assert [int(body) for body in bodies(await asyncio.wait_for(waiting, PATIENCE))] == list(range(101, 201))
 
 
 async def test_a_key_that_is_not_hot_any_more_is_not_overtaken(on: Kit) -> None:
@@ -282,7 +282,7 @@ async def test_a_key_that_is_not_hot_any_more_is_not_overtaken(on: Kit) -> None:
         "insert into streamfw.message (consumer, key, message_id, body) values (1, 'hot0', 'last', '999')"
     )
     assert await ack(source, [d for d in got if d.key == "hot0"]) == ()
-    again = [int(d.body) for d in await asyncio.wait_for(fetch(source, 30), 5) if d.key == "hot0"]
+    again = [int(d.body) for d in await asyncio.wait_for(fetch(source, 30), PATIENCE) if d.key == "hot0"]
     assert again == list(range(122, 122 + 2 * len(again), 2))
 
 
@@ -293,16 +293,16 @@ async def test_what_comes_back_behind_a_hot_key_is_found(on: Kit) -> None:
     others = await fetch(source)
     assert bodies(others) == [b"a1", b"b1", b"c1"]
     assert not await settle(source, (others[1], RELEASE))
-    assert bodies(await asyncio.wait_for(fetch(source), 5)) == [b"b1"]
+    assert bodies(await asyncio.wait_for(fetch(source), PATIENCE)) == [b"b1"]
     # A row that committed late, before everything that was taken since.
     await on.sql.execute(
         "insert into streamfw.message (id, consumer, key, message_id, body) overriding system value "
         "values (-5, 1, 'late', 'late', 'late')"
     )
-    assert bodies(await asyncio.wait_for(fetch(source), 5)) == [b"late"]
+    assert bodies(await asyncio.wait_for(fetch(source), PATIENCE)) == [b"late"]
     await _publish(on, b"e1")
     source._range_starts.clear()  # as when the source gets more shards
-    assert bodies(await asyncio.wait_for(fetch(source), 5)) == [b"e1"]
+    assert bodies(await asyncio.wait_for(fetch(source), PATIENCE)) == [b"e1"]
     assert await ack(source, hot) == ()
 
 
@@ -318,7 +318,7 @@ async def test_another_takes_over_when_the_first_closes(on: Kit) -> None:
     await first.close()
     rest: list[Delivery] = []
     while len(rest) < 2:
-        rest += await asyncio.wait_for(fetch(second), 5)
+        rest += await asyncio.wait_for(fetch(second), BEFORE_TIMERS)
     assert bodies(rest) == [b"a2", b"b1"]
     assert [d.attempt for d in rest] == [1, 1]
     assert await ack(second, rest) == ()
@@ -365,7 +365,7 @@ async def test_a_member_that_was_succeeded_marks_all_as_lost_and_its_pump_drops_
     await asyncio.sleep(0.3)
     assert not waiting.done() and "standing by" in first.health().detail and first.health().ok
     await on.sql.execute("update streamfw.consumer set owner_until = '-infinity'")  # that process has ended
-    assert bodies(await asyncio.wait_for(waiting, 5)) == [b"a1", b"b1"]
+    assert bodies(await asyncio.wait_for(waiting, BEFORE_TIMERS)) == [b"a1", b"b1"]
 
 
 async def test_a_process_with_an_older_release_stands_by(on: Kit) -> None:
@@ -404,7 +404,7 @@ async def test_a_locked_row_is_waited_for_and_not_overtaken(on: Kit) -> None:
         sent = successor._claims.statements
         await eventually(lambda: successor._claims.statements > sent + 4)
         assert not waiting.done()
-    assert bodies(await asyncio.wait_for(waiting, 5)) == [b"a1", b"a2"]
+    assert bodies(await asyncio.wait_for(waiting, PATIENCE)) == [b"a1", b"a2"]
 
 
 async def test_own_transactions_hold_nothing_up(on: Kit) -> None:
@@ -413,7 +413,7 @@ async def test_own_transactions_hold_nothing_up(on: Kit) -> None:
     held = await fetch(first, 1)
     await on.expire()  # an open transaction cannot be renewed
     async with first.transaction(held) as unit:
-        got = await asyncio.wait_for(fetch(first), 5)
+        got = await asyncio.wait_for(fetch(first), BEFORE_TIMERS)
         assert bodies(got) == [b"b1"]
         await unit.finish(ACK)
     await ack(first, got)
@@ -455,7 +455,7 @@ async def test_a_member_does_not_end_during_a_claim(on: Kit) -> None:
     assert bodies((await first._claimer.claim(10, 1000)).deliveries) == [b"a1"]
     await second._claims.count("update streamfw.member set until = '-infinity'")
     share = "select mine from streamfw.share_keys(1, 77, 30, 0, null, 0)"
-    assert await asyncio.wait_for(second._claims.value(share), 5) == 0
+    assert await asyncio.wait_for(second._claims.value(share), BEFORE_TIMERS) == 0
     await claims.fetch("commit")
     assert await second._claims.value(share) == ALL_SHARDS
 

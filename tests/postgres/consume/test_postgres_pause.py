@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from tests.helpers import eventually
+from tests.helpers import BEFORE_TIMERS, eventually
 from tests.postgres.postgres_kit import ack, bodies, fetch, kit
 from tests.services.postgres import Postgres
 
@@ -24,14 +24,14 @@ async def test_a_paused_group_gets_nothing_until_it_is_resumed(database: Postgre
         later = await elsewhere.open("q")
         also = asyncio.create_task(fetch(later))
         await on.publish("q", b"1")
-        assert bodies(await asyncio.wait_for(others, 5)) == [b"1"]
+        assert bodies(await asyncio.wait_for(others, BEFORE_TIMERS)) == [b"1"]
         await asyncio.sleep(0.3)
         assert not waiting.done()
         assert not also.done()
         assert await on.connection.resume("q") == ["g", "other"]
-        done, _ = await asyncio.wait({waiting, also}, timeout=5, return_when=asyncio.FIRST_COMPLETED)
+        done, _ = await asyncio.wait({waiting, also}, timeout=BEFORE_TIMERS, return_when=asyncio.FIRST_COMPLETED)
         assert [bodies(task.result()) for task in done] == [[b"1"]]
-        await eventually(lambda: source.health().detail == "", 20)  # the other one may have been first
+        await eventually(lambda: source.health().detail == "", BEFORE_TIMERS)  # the other one may have been first
         for task in (waiting, also):
             task.cancel()
 

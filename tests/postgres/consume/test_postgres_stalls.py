@@ -97,7 +97,7 @@ async def test_the_time_limit_of_a_role_adds_no_attempt_to_row_locks(database):
             dead = (
                 "select count(*) from streamfw.message m join streamfw.consumer c on c.id = m.consumer and queue = $1"
             )
-            await eventually(lambda: on.sql.fetchval(dead, "q.dead"), 30)
+            await eventually(lambda: on.sql.fetchval(dead, "q.dead"))
     assert runs == [1, 2, 3]
 
 

@@ -11,7 +11,7 @@ from streamfw.brokerkit import suspects
 from streamfw.message import ERROR_TYPE
 from streamfw.outcome import ACK, RELEASE, Retry
 from streamfw_postgres.consume.queue_source import QueueSource
-from tests.helpers import eventually
+from tests.helpers import BEFORE_TIMERS, PATIENCE, eventually
 from tests.postgres.postgres_kit import Kit, RecordingPump, abandon, ack, bodies, fetch, kit, outgoing, settle
 from tests.services.postgres import Postgres
 
@@ -88,7 +88,7 @@ async def test_a_suspect_waits_for_the_others_and_is_alone(on: Kit) -> None:
     await eventually(lambda: source.isolation.waiting)
     assert not waiting.done() and not other.aside
     await ack(source, first)
-    alone = await asyncio.wait_for(waiting, 5)
+    alone = await asyncio.wait_for(waiting, PATIENCE)
     assert bodies(alone) == [b"suspect"]
     assert other.aside and not own.aside
     assert (await on.rows("recovered"))[0][0] == suspects.ALONE + 2
@@ -97,7 +97,7 @@ async def test_a_suspect_waits_for_the_others_and_is_alone(on: Kit) -> None:
     assert not after.done()
     await ack(source, alone)
     assert not other.aside
-    assert bodies(await asyncio.wait_for(after, 5)) == [b"after"]
+    assert bodies(await asyncio.wait_for(after, PATIENCE)) == [b"after"]
     await neighbour.close()
 
 
@@ -116,7 +116,7 @@ async def test_after_a_crash_only_what_is_begun_at_once_is_claimed(on: Kit) -> N
     handled = 0
     sizes = []
     while handled < 100:
-        batch = await asyncio.wait_for(fetch(source), 5)
+        batch = await asyncio.wait_for(fetch(source), PATIENCE)
         sizes.append(len(batch))
         handled += len(batch)
         await ack(source, batch)
@@ -145,12 +145,12 @@ async def test_two_sources_take_turns(on: Kit) -> None:
     await on.connection.publish([outgoing("a"), outgoing("b")])
     await _recovered(on, recovered=2)
     fetching = [asyncio.create_task(fetch(source)) for source in sources]
-    done, rest = await asyncio.wait(fetching, return_when=asyncio.FIRST_COMPLETED, timeout=5)
+    done, rest = await asyncio.wait(fetching, return_when=asyncio.FIRST_COMPLETED, timeout=BEFORE_TIMERS)
     assert len(done) == len(rest) == 1
     first = fetching.index(done.pop())
     await ack(sources[first], fetching[first].result())
     second = 1 - first
-    await ack(sources[second], await asyncio.wait_for(fetching[second], 5))
+    await ack(sources[second], await asyncio.wait_for(fetching[second], BEFORE_TIMERS))
     assert not any(source.pump.aside for source in sources)  # type: ignore[attr-defined]
 
 
@@ -162,7 +162,7 @@ async def test_a_suspect_is_not_held_while_another_is_alone(on: Kit) -> None:
     waiting = asyncio.create_task(fetch(sources[1]))
     await asyncio.sleep(0)
     await sources[1].stop()
-    assert await asyncio.wait_for(waiting, 5) == []
+    assert await asyncio.wait_for(waiting, BEFORE_TIMERS) == []
     assert [tuple(r) for r in await on.rows("attempt, recovered, token = 0")] == [(1, 102, False), (0, 2, True)]
     await ack(sources[0], [alone])
 
@@ -175,7 +175,7 @@ async def test_a_suspect_that_lives_long_enough_lets_the_others_go_on(on: Kit, m
     await on.publish("q", b"long", b"next")
     await on.sql.execute("update streamfw.message set recovered = 2, attempt = 3 where body = 'long'")
     (long,) = await fetch(source)
-    assert bodies(await asyncio.wait_for(fetch(source), 5)) == [b"next"]
+    assert bodies(await asyncio.wait_for(fetch(source), BEFORE_TIMERS)) == [b"next"]
     assert not other.aside
     assert (await on.rows("recovered"))[0][0] == suspects.SURVIVED + 2
     # The process dies now: it was not alone, so it is not put aside, and next time it is alone to its end.
@@ -275,7 +275,7 @@ async def test_with_keys_in_order_nothing_overtakes_a_suspect(on: Kit) -> None:
     await on.sql.execute("update streamfw.message set recovered = 2 where body = '2'")
     got = []
     for _ in range(3):
-        batch = await asyncio.wait_for(fetch(source), 5)
+        batch = await asyncio.wait_for(fetch(source), PATIENCE)
         got.append(bodies(batch))
         assert await ack(source, batch) == ()
     assert got == [[b"1"], [b"2"], [b"3"]]

@@ -11,7 +11,7 @@ from streamfw import App, Backoff, Message, subscriber
 from streamfw.errors import Rejected, TooLarge
 from streamfw_postgres import PostgresBroker, Transaction
 from streamfw_postgres.queue import Form
-from tests.helpers import eventually
+from tests.helpers import PATIENCE, eventually
 from tests.services.postgres import Postgres
 
 AT_ONCE = Backoff(first=0.01, factor=1, jitter=False)
@@ -46,7 +46,7 @@ async def test_it_is_seen_with_the_commit_or_never(broker: PostgresBroker) -> No
     app = App(ship, receive, broker=broker)
     async with app.running():
         await app.publish("orders", 1)
-        await eventually(lambda: len(receipts) >= 5, 20.0)
+        await eventually(lambda: len(receipts) >= 5)
         await asyncio.sleep(0.2)
     assert attempts == [1, 2]
     assert seen_early == []
@@ -76,7 +76,7 @@ async def test_a_refused_message_leaves_the_transaction_usable(broker: PostgresB
     app = App(ship, receive, broker=broker)
     async with app.running():
         await app.publish("orders", 7)
-        await eventually(lambda: receipts == [7], 20.0)
+        await eventually(lambda: receipts == [7])
     assert refused == [TooLarge, Rejected]
     kept: list[int] = []
 
@@ -85,7 +85,7 @@ async def test_a_refused_message_leaves_the_transaction_usable(broker: PostgresB
         kept.append(number)
 
     async with App(later, broker=broker).running():
-        await eventually(lambda: kept == [7], 20.0)
+        await eventually(lambda: kept == [7])
 
 
 async def test_a_delay_begins_when_it_is_published_and_a_request_is_answered(broker: PostgresBroker) -> None:
@@ -99,7 +99,7 @@ async def test_a_delay_begins_when_it_is_published_and_a_request_is_answered(bro
 
     @subscriber("orders", transactional=True)
     async def ship(order: int) -> None:
-        assert await app.request("price", order, int, timeout=5.0) == 6
+        assert await app.request("price", order, int, timeout=PATIENCE) == 6
         await asyncio.sleep(0.6)
         times["published"] = loop.time()
         await app.publish("later", 1, delay=0.5)
@@ -111,7 +111,7 @@ async def test_a_delay_begins_when_it_is_published_and_a_request_is_answered(bro
     app = App(ship, later, price, broker=broker)
     async with app.running():
         await app.publish("orders", 2)
-        await eventually(lambda: "handled" in times, 10.0)
+        await eventually(lambda: "handled" in times)
     assert times["handled"] - times["published"] >= 0.5
 
 

@@ -12,7 +12,7 @@ from streamfw.broker import Delivery, Settlement
 from streamfw.outcome import ACK, RELEASE, Retry
 from streamfw_postgres.consume.queue_source import QueueSource
 from streamfw_postgres.publish.notifications import Wakes, channel_of
-from tests.helpers import eventually
+from tests.helpers import BEFORE_TIMERS, eventually
 from tests.postgres.postgres_kit import BIG, Kit, ack, bodies, fetch, kit, outgoing, settle
 from tests.services.postgres import Postgres
 
@@ -38,7 +38,7 @@ async def test_a_publish_in_the_process_wakes_at_once(on: Kit) -> None:
     source = await on.open("q")
     pending = await _waiting(source)
     await on.publish("q", b"1")
-    assert len(await asyncio.wait_for(pending, 5)) == 1
+    assert len(await asyncio.wait_for(pending, BEFORE_TIMERS)) == 1
 
 
 async def test_also_by_another_connection_of_the_process(on: Kit, database: Postgres) -> None:
@@ -47,7 +47,7 @@ async def test_also_by_another_connection_of_the_process(on: Kit, database: Post
         source = await on.open("q")
         pending = await _waiting(source)
         await other.publish("q", b"1")
-        assert len(await asyncio.wait_for(pending, 5)) == 1
+        assert len(await asyncio.wait_for(pending, BEFORE_TIMERS)) == 1
 
 
 @pytest.mark.parametrize("name", ["q", "ü" * 1000, "x" * 2600, "#=,"])
@@ -59,11 +59,11 @@ async def test_a_notification_wakes_from_another_process(on: Kit, database: Post
         await on.connection._waking.listener.listening.wait()
         pending = await _waiting(source)
         await other.publish(name, b"1")
-        assert len(await asyncio.wait_for(pending, 5)) == 1
+        assert len(await asyncio.wait_for(pending, BEFORE_TIMERS)) == 1
         await ack(source, await pending)
         pending = await _waiting(source)
         await other.publish(name, b"2", delay=0.2)
-        assert len(await asyncio.wait_for(pending, 5)) == 1
+        assert len(await asyncio.wait_for(pending, BEFORE_TIMERS)) == 1
 
 
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
@@ -78,7 +78,7 @@ async def test_what_one_process_releases_wakes_the_others(database: Postgres, fo
         taken = await fetch(taker)
         pending = await _waiting(source)
         assert not await settle(taker, *[(delivery, RELEASE) for delivery in taken[1:]])
-        assert bodies(await asyncio.wait_for(pending, 5)) == [b"2", b"3"]
+        assert bodies(await asyncio.wait_for(pending, BEFORE_TIMERS)) == [b"2", b"3"]
         assert not taken[0].lost
 
 
@@ -89,7 +89,7 @@ async def test_what_nobody_here_notified_wakes_everybody(on: Kit) -> None:
     pending = await _waiting(source)
     await on.sql.execute(SILENT)
     await on.sql.execute("select pg_notify($1, '')", channel_of("streamfw"))
-    assert len(await asyncio.wait_for(pending, 5)) == 1
+    assert len(await asyncio.wait_for(pending, BEFORE_TIMERS)) == 1
 
 
 async def test_notifications_are_bundled_and_the_last_one_is_kept(on: Kit, database: Postgres) -> None:
@@ -110,7 +110,7 @@ async def test_a_subscriber_works_by_the_poll_alone(database: Postgres) -> None:
         source = await on.open("q")
         pending = await _waiting(source)
         await on.sql.execute(SILENT)
-        assert len(await asyncio.wait_for(pending, 5)) == 1
+        assert len(await asyncio.wait_for(pending, BEFORE_TIMERS)) == 1
 
 
 async def test_a_delay_ends_by_its_own_timer_never_early(on: Kit) -> None:
@@ -118,11 +118,11 @@ async def test_a_delay_ends_by_its_own_timer_never_early(on: Kit) -> None:
     pending = await _waiting(source)
     began = time.monotonic()
     await on.publish("q", b"1", delay=0.3)
-    got = await asyncio.wait_for(pending, 10)
+    got = await asyncio.wait_for(pending, BEFORE_TIMERS)
     assert time.monotonic() - began >= 0.3
     began = time.monotonic()
     await settle(source, (got[0], Retry(0.3)))
-    assert len(await asyncio.wait_for(source.fetch(10, BIG), 10)) == 1
+    assert len(await asyncio.wait_for(source.fetch(10, BIG), BEFORE_TIMERS)) == 1
     assert time.monotonic() - began >= 0.3
 
 
@@ -131,7 +131,7 @@ async def test_many_due_at_once_all_come(on: Kit) -> None:
     await on.connection.publish([outgoing("q", delay=0.05) for _ in range(2500)])
     got = 0
     while got < 2500:
-        batch = await asyncio.wait_for(fetch(source, 1000), 10)
+        batch = await asyncio.wait_for(fetch(source, 1000), BEFORE_TIMERS)
         got += len(batch)
         await ack(source, batch)
     assert await on.count() == 0
@@ -158,7 +158,7 @@ async def test_an_idle_subscriber_sends_at_most_one_statement_a_second(database:
 
 
 async def _sent(on: Kit, statements: int) -> None:
-    await eventually(lambda: on.connection.sent >= statements, 20)
+    await eventually(lambda: on.connection.sent >= statements, BEFORE_TIMERS)
 
 
 async def test_a_full_subscriber_sends_at_most_2_2_statements_per_100_messages(on: Kit) -> None:
@@ -185,5 +185,5 @@ async def test_a_listener_that_went_deaf_is_replaced_and_wakes_everybody(
     await listener._role.fetch("unlisten *")
     pending = await _waiting(source)
     await on.sql.execute("select streamfw.publish('q', 'x')")
-    assert bodies(await asyncio.wait_for(pending, 5)) == [b"x"]
+    assert bodies(await asyncio.wait_for(pending, BEFORE_TIMERS)) == [b"x"]
     assert listener._role.pid != pid

@@ -13,7 +13,7 @@ from streamfw.message import ERROR_TYPE
 from streamfw.outcome import ACK, Retry
 from streamfw_postgres.rowlock.source import RowLockSource
 from streamfw_postgres.rowlock.statements import LockStatements
-from tests.helpers import eventually
+from tests.helpers import BEFORE_TIMERS, PATIENCE, eventually
 from tests.postgres.postgres_kit import Kit, RecordingPump, abandon, ack, bodies, fetch, kit, outgoing, settle
 from tests.services.postgres import Postgres
 
@@ -99,7 +99,7 @@ async def test_a_delivery_that_died_is_counted_before_the_next_one(on: Kit) -> N
     assert await abandoned(on, source, 2) == [b"1", b"2"]
     other._timing.tick_at = float("inf")
     other.wake()
-    got = await asyncio.wait_for(fetch(other), 5)
+    got = await asyncio.wait_for(fetch(other), BEFORE_TIMERS)
     assert [(d.body, d.attempt) for d in got] == [(b"1", 2), (b"2", 2), (b"3", 1)]
     assert {tuple(r) for r in await on.rows("attempt, recovered")} == {(2, 1), (1, 0)}, "leased, with caution"
     await ack(other, got)
@@ -111,7 +111,7 @@ async def test_an_idle_source_folds_at_its_tick(on: Kit) -> None:
     await on.publish("q", b"1")
     (delivery,) = await fetch(source)
     await settle(source, (delivery, Retry(50)))
-    await source.flush(asyncio.get_running_loop().time() + 5)
+    await source.flush(asyncio.get_running_loop().time() + PATIENCE)
     await on.sql.execute("update streamfw.message set run_at = null")
     source.wake(rescan=True)
     assert await abandoned(on, source) == [b"1"]
@@ -162,10 +162,10 @@ async def test_who_hangs_in_the_fold_does_not_stop_the_others(on: Kit, monkeypat
     await abandoned(on, source)
     async with on.sql.transaction():
         await on.sql.fetch("select from streamfw.claim_journal for update")
-        (delivery,) = await asyncio.wait_for(fetch(other), 5)
+        (delivery,) = await asyncio.wait_for(fetch(other), BEFORE_TIMERS)
         assert delivery.attempt == 1
     await ack(other, [delivery])
-    await other.flush(asyncio.get_running_loop().time() + 5)
+    await other.flush(asyncio.get_running_loop().time() + PATIENCE)
     assert other.held.journal is not None
     await other.held.journal.fold()
     assert await _empty(on)
@@ -190,7 +190,7 @@ async def test_a_claim_that_nobody_saw_counts_nothing(on: Kit) -> None:
         token,
     )
     await source.reopen()
-    (delivery,) = await asyncio.wait_for(fetch(source), 5)
+    (delivery,) = await asyncio.wait_for(fetch(source), BEFORE_TIMERS)
     assert delivery.attempt == 1
     assert not source.held.journal.void
     await ack(source, [delivery])
@@ -204,7 +204,7 @@ async def test_a_journal_of_another_server_is_folded_like_any(on: Kit) -> None:
     await on.sql.execute(
         "insert into streamfw.claim_journal select consumer, 7, '999999999999', array[id] from streamfw.message"
     )
-    (delivery,) = await asyncio.wait_for(fetch(source), 5)
+    (delivery,) = await asyncio.wait_for(fetch(source), BEFORE_TIMERS)
     assert delivery.attempt == 2
     await ack(source, [delivery])
     await eventually(lambda: _empty(on))
@@ -230,7 +230,7 @@ async def test_claims_of_many_notice_the_dead_whoever_comes_first(on: Kit) -> No
                 for one in others:
                     await one.stop()
 
-    await asyncio.wait_for(asyncio.gather(*(drain(other) for other in others)), 20)
+    await asyncio.wait_for(asyncio.gather(*(drain(other) for other in others)), PATIENCE)
     assert {row for row, attempt in seen.items() if attempt == 2} == died
     await eventually(lambda: _empty(on))
 
@@ -256,7 +256,7 @@ async def _drain(on: Kit, source: RowLockSource, poison: bytes) -> int:
                 return handled
             await ack(source, [delivery])
             handled += 1
-        await source.flush(asyncio.get_running_loop().time() + 5)
+        await source.flush(asyncio.get_running_loop().time() + PATIENCE)
     return handled
 
 
@@ -295,7 +295,7 @@ async def test_a_suspect_is_alone_and_what_was_finished_is_durable_by_then(on: K
     await eventually(lambda: source.isolation.waiting)
     assert not waiting.done()
     await ack(source, first)
-    alone = await asyncio.wait_for(waiting, 5)
+    alone = await asyncio.wait_for(waiting, PATIENCE)
     assert bodies(alone) == [b"suspect"]
     assert other.aside
     rows = {bytes(r["body"]): r for r in await on.rows()}
@@ -303,7 +303,7 @@ async def test_a_suspect_is_alone_and_what_was_finished_is_durable_by_then(on: K
     assert rows[b"suspect"]["recovered"] == suspects.ALONE + 2
     await settle(source, (alone[0], ACK))
     assert not other.aside
-    assert bodies(await asyncio.wait_for(fetch(source), 5)) == [b"after"]
+    assert bodies(await asyncio.wait_for(fetch(source), PATIENCE)) == [b"after"]
 
 
 def test_the_statements_name_their_schema() -> None:

@@ -20,7 +20,7 @@ from streamfw.outcome import ACK, RELEASE, DeadLetter, Drop, Outcome, Retry
 from streamfw_postgres import PostgresBroker, Queue
 from streamfw_postgres.consume.deliveries import PostgresDelivery
 from streamfw_postgres.rowlock.source import RowLockSource
-from tests.helpers import eventually, worked_off
+from tests.helpers import BEFORE_TIMERS, eventually, worked_off
 from tests.postgres.postgres_kit import Kit, RecordingPump, ack, bodies, fetch, kit, outgoing, settle
 from tests.services.postgres import Postgres
 
@@ -349,9 +349,9 @@ async def test_close_gives_back_at_once_without_an_attempt(on: Kit) -> None:
     await ack(source, got[:100])
     pending = asyncio.create_task(fetch(other, 300))
     await source.close()
-    again = await asyncio.wait_for(pending, 5)
+    again = await asyncio.wait_for(pending, BEFORE_TIMERS)
     while len(again) < 200:
-        again += await asyncio.wait_for(fetch(other, 300), 5)
+        again += await asyncio.wait_for(fetch(other, 300), BEFORE_TIMERS)
     assert {d.id for d in again} & {d.id for d in got[:100]} == set()
     assert {d.attempt for d in again} == {1}
     assert await on.sql.fetchval("select count(*) from streamfw.message where recovered > 0") == 0
@@ -367,7 +367,7 @@ async def test_a_claim_on_its_way_at_stop_lets_go(on: Kit) -> None:
     await eventually(lambda: _waiting(source))
     await source.stop()
     await on.sql.execute("rollback")
-    assert await asyncio.wait_for(pending, 5) == []
+    assert await asyncio.wait_for(pending, BEFORE_TIMERS) == []
     assert await on.locked() == []
     assert not source.out.rows
     assert await on.sql.fetchval("select count(*) from streamfw.claim_journal") == 0
@@ -386,7 +386,7 @@ async def test_when_idle_no_transaction_is_open_and_the_table_is_free(on: Kit) -
     await eventually(lambda: _no_transaction(on))
     await on.sql.execute("set lock_timeout = '1s'; alter table streamfw.message add column more int")
     await on.publish("q", b"after")
-    assert bodies(await asyncio.wait_for(idle, 5)) == [b"after"]
+    assert bodies(await asyncio.wait_for(idle, BEFORE_TIMERS)) == [b"after"]
     await source.flush(now() + 5)
     await eventually(lambda: _no_transaction(on))
 
@@ -432,7 +432,7 @@ async def test_a_claim_whose_connection_was_lost_has_lost_its_rows(on: Kit, atte
     errors = await settle(source, (two, Retry(0)), (three, ACK))
     assert [type(e) for e in errors] == [LeaseLost]
     assert errors[0].delivery is two
-    again = await asyncio.wait_for(fetch(source), 5)
+    again = await asyncio.wait_for(fetch(source), BEFORE_TIMERS)
     assert [(d.body, d.attempt) for d in again] == [(b"2", 2 if attempts else 1)], "1 was handled, so it ended late"
     assert again[0].recovered == 0, "a lost connection is no crash"
     assert await ack(source, again) == ()
@@ -449,7 +449,7 @@ async def test_what_ends_a_claim_never_runs_on_another_connection(on: Kit) -> No
     claim = source.held.claims.copy().pop()
     claim.holder._broke = lambda _: None  # the news of the loss is late
     await _end_session(on, one)
-    theirs = await asyncio.wait_for(fetch(other), 5)
+    theirs = await asyncio.wait_for(fetch(other), BEFORE_TIMERS)
     assert bodies(theirs) == [b"1", b"2"]
     assert await ack(source, [two]) == ()
     await eventually(lambda: claim.lost)
@@ -468,7 +468,7 @@ async def test_a_server_that_ends_every_connection(on: Kit) -> None:
     )
     await eventually(lambda: one.lost and two.lost)
     await _reopened(source)
-    again = await asyncio.wait_for(fetch(source), 5)
+    again = await asyncio.wait_for(fetch(source), BEFORE_TIMERS)
     assert [d.attempt for d in again] == [2, 2]
     assert {tuple(r) for r in await on.rows("attempt, recovered")} == {(1, 0)}, "its process lived"
     await ack(source, again)
@@ -516,7 +516,7 @@ async def test_a_process_that_stands_still_loses_its_rows(database: Postgres) ->
         async def is_free() -> bool:
             return await still.locked() == []
 
-        await eventually(is_free, deadline=20.0)
+        await eventually(is_free, deadline=BEFORE_TIMERS)
         await eventually(lambda: all(held.lost for held in claims))  # what it hears when it goes on
         errors = await source.settle([Settlement(delivery, Retry(5))])
         assert [type(e) for e in errors] == [LeaseLost]

@@ -17,7 +17,7 @@ from streamfw_postgres.consume.deliveries import PostgresDelivery
 from streamfw_postgres.rowlock.locked_claims import HandlerClaimConnection, LockedClaim
 from streamfw_postgres.rowlock.source import RowLockSource
 from streamfw_postgres.rowlock.transaction import LeasedTransaction, LockedTransaction
-from tests.helpers import eventually
+from tests.helpers import BEFORE_TIMERS, PATIENCE, eventually
 from tests.postgres.postgres_kit import Kit, ack, bodies, fetch, kit, settle
 from tests.services.postgres import Postgres
 
@@ -78,7 +78,7 @@ async def test_one_row_and_one_connection_a_worker(on: Kit) -> None:
     assert await on.locked() == [b"0", b"1", b"2"]
     async with source.transaction(got[:1]) as unit:
         await unit.finish(ACK)
-    assert bodies(await asyncio.wait_for(waiting, 5)) == [b"3"]
+    assert bodies(await asyncio.wait_for(waiting, PATIENCE)) == [b"3"]
     assert await on.locked() == [b"1", b"2", b"3"]
 
 
@@ -191,7 +191,7 @@ async def test_a_handler_whose_connection_is_lost_has_lost_its_row(on: Kit) -> N
     with pytest.raises(LeaseLost):
         async with source.transaction([delivery]):
             pytest.fail("it is another's by now")
-    (again,) = await asyncio.wait_for(fetch(source), 5)
+    (again,) = await asyncio.wait_for(fetch(source), BEFORE_TIMERS)
     assert again.attempt == 2
     assert not await ack(source, [again])
     await eventually(lambda: _empty(on))
@@ -213,7 +213,7 @@ async def test_a_serialization_failure_frees_the_row(database: Postgres) -> None
         with pytest.raises(asyncpg.SerializationError):
             await handle()
         await ack(source, [delivery])
-        await source.flush(asyncio.get_running_loop().time() + 5)
+        await source.flush(asyncio.get_running_loop().time() + PATIENCE)
         assert await on.sql.fetchval("select n from counter") == 1
 
 
@@ -270,7 +270,7 @@ async def test_an_app_of_transactional_handlers(database: Postgres) -> None:
                 *(app.publish("q", number) for number in range(100)),
                 *(app.publish("batches", number) for number in range(50)),
             )
-            await eventually(lambda: _left(on, 1), 20)
+            await eventually(lambda: _left(on, 1))
         done = [number for number in range(100) if number != 50]
         assert await effects(on) == [*done, *(1000 + n for n in done), *range(2000, 2050)]
 

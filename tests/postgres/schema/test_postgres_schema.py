@@ -20,6 +20,7 @@ from streamfw_postgres.limits import LONGEST_NAME
 from streamfw_postgres.schema import migrations as book
 from streamfw_postgres.schema.migrations import Migration, Part, check_version
 from streamfw_postgres.schema.queues import QUEUES
+from tests.helpers import BEFORE_TIMERS
 from tests.postgres.postgres_kit import ack, fetch, kit, outgoing
 from tests.services.postgres import Postgres
 
@@ -95,7 +96,7 @@ async def test_a_migration_waits_for_a_lock_without_blocking_everybody_behind_it
             async with on.sql.transaction():
                 await on.sql.execute("select * from streamfw.message")
                 migrating = asyncio.create_task(book.apply(other, "streamfw", Part("queues", (*MIGRATIONS, EXPAND))))
-                assert await asyncio.wait_for(on.publish("q", b"1"), 10) == ()
+                assert await asyncio.wait_for(on.publish("q", b"1"), BEFORE_TIMERS) == ()
                 assert not migrating.done()
             assert await migrating == [EXPAND]
         finally:

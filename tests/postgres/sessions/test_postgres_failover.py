@@ -15,7 +15,6 @@ from tests.services.postgres_pair import pair
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.timeout(120)
 async def test_an_app_continues_on_the_promoted_standby() -> None:
     handled: set[int] = set()
 
@@ -49,7 +48,6 @@ async def test_an_app_continues_on_the_promoted_standby() -> None:
             assert app.health().ok
 
 
-@pytest.mark.timeout(120)
 async def test_changes_keep_their_ids_on_the_promoted_standby() -> None:
     """So that an inbox knows those that come again."""
     seen: list[tuple[int, str]] = []

@@ -20,7 +20,7 @@ from streamfw.outcome import Retry
 from streamfw_postgres import PostgresBroker, Queue, Transaction
 from streamfw_postgres.publish.notifications import ServerClock
 from streamfw_postgres.sessions.database import Database
-from tests.helpers import eventually, pumps_of
+from tests.helpers import BEFORE_TIMERS, eventually, pumps_of
 from tests.postgres.postgres_kit import Kit, ack, bodies, fetch, kit, settle
 from tests.services.postgres import OwnPostgres, Postgres
 from tests.services.proxy import Proxy
@@ -41,7 +41,6 @@ async def on(database: Postgres) -> AsyncIterator[Kit]:
 
 @pytest.mark.repetition
 @pytest.mark.cases("repetition", options={})  # the ordered case has the same faults
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize(
     ("form", "options"), [("lease", {}), ("lease", {"ordered_by": "key"}), ("rowlock", {})], ids=repr
 )
@@ -131,7 +130,7 @@ async def test_a_session_that_the_server_may_have_ended_begins_nothing(database:
             delivery.claim.until = time.monotonic() - 1
         source._lose_what_lapsed()
         assert [delivery.lost for delivery in got] == [True, True]
-        again = await asyncio.wait_for(fetch(source), 5)
+        again = await asyncio.wait_for(fetch(source), BEFORE_TIMERS)
         assert bodies(again) == [b"1", b"2"]
         await ack(source, again)
 

@@ -197,7 +197,7 @@ async def test_a_transaction_that_the_server_ended_is_a_failed_attempt(
     broker = PostgresBroker(database.dsn, auto_migrate=True, form=form, poll=0.1)
     async with App(handle, brokers={"default": broker}).running() as app:
         await app.publish("orders", 1)
-        await eventually(lambda: _dead(database), deadline=20)
+        await eventually(lambda: _dead(database))
     assert len(began) <= 3, "a row lock that dies with its connection may cost one delivery more"
     assert f"{setting}=0.3 s" in caplog.text
 

@@ -191,7 +191,7 @@ async def test_a_lost_connection_repeats_nothing(server: Postgres, sql: asyncpg.
                 "where active and database = current_database()"
             )
             await asyncio.sleep(0.05)
-        await eventually(lambda: len(seen) == 2000, 30)
+        await eventually(lambda: len(seen) == 2000)
     assert set(seen.values()) == {1}
 
 
@@ -298,7 +298,7 @@ async def test_a_blocked_event_loop_loses_nothing(
 
     async with app_of(server, handle).running():
         await sql.execute("insert into orders select g, 'tea' from generate_series(1, 1000) g")
-        await eventually(lambda: len(seen) == 1000, 20)
+        await eventually(lambda: len(seen) == 1000)
 
 
 async def test_the_primary_key_identifies_rows_of_full_identity(server: Postgres, sql: asyncpg.Connection[Any]) -> None:

@@ -98,7 +98,6 @@ async def test_rows_that_change_while_their_chunk_is_read(server, sql, monkeypat
     assert last == {row["id"]: dict(row) for row in await sql.fetch("table t")} | {40: None}
 
 
-@pytest.mark.timeout(120)
 async def test_standbys_and_a_crash(own_postgres, caplog, monkeypatch):
     """A copy does not overwrite a commit that waits for its standby, and a crash does not repeat the copy."""
     monkeypatch.setattr(copying, "_PATIENT", 1)

@@ -7,6 +7,7 @@ from typing import Any, cast
 
 from streamfw_postgres.wal.distribution import Distribution
 from streamfw_postgres.wal.plans import SlotPlan
+from tests.helpers import PATIENCE
 
 
 async def test_copied_rows_that_were_lost_do_not_count_as_settled() -> None:
@@ -28,4 +29,4 @@ async def test_copied_rows_that_were_lost_do_not_count_as_settled() -> None:
     copying = asyncio.create_task(changes.copies_settled(changes.losses))
     await asyncio.sleep(0)
     changes.settle([number])
-    await asyncio.wait_for(copying, 1)
+    await asyncio.wait_for(copying, PATIENCE)

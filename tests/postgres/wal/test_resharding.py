@@ -81,7 +81,7 @@ class Mirror:
 
     async def complete(self):
         """Each version has come under one id, none has overtaken an earlier one, and the newest came last."""
-        await eventually(lambda: all(self.seen[row][-1:] == [self.written] for row in range(1, ROWS + 1)), 40)
+        await eventually(lambda: all(self.seen[row][-1:] == [self.written] for row in range(1, ROWS + 1)))
         for versions in self.seen.values():
             assert list(dict.fromkeys(versions)) == list(range(1, self.written + 1))
         assert {len(ids) for ids in self.ids.values()} == {1}
@@ -104,7 +104,6 @@ async def _until_refused(app):
             await asyncio.sleep(60)
 
 
-@pytest.mark.timeout(150)
 @pytest.mark.parametrize(
     ("server", "counts"),
     [("database15", (1, 3, 2)), pytest.param("database", (4, 2, 5, 1, 2), marks=pytest.mark.repetition)],
@@ -120,12 +119,12 @@ async def test_a_rolling_deployment_under_steady_writes(server, sql, counts):
     await eventually(lambda: sql.fetchval("select count(*) = $1 from streamfw.table_copy where finished", counts[0]))
     async with mirror.writing(most_lag=20):
         for before, count in itertools.pairwise(counts):
-            await eventually(lambda at=mirror.written: len(mirror.seen[1]) > at + 5, 30)
+            await eventually(lambda at=mirror.written: len(mirror.seen[1]) > at + 5)
             assert await reshard(mirror.app(count))
             apps = [mirror.app(count, middleware=[Inbox()]) for _ in range(2)]
             old, running = running, [asyncio.create_task(_until_refused(app)) for app in apps]
             await asyncio.gather(*old, _until_refused(mirror.app(before)))
-            await eventually(lambda count=count: _has_slots(sql, count), 30)
+            await eventually(lambda count=count: _has_slots(sql, count))
     await mirror.complete()
     await eventually(lambda: all(app.health().ok for app in apps))
     for task in running:
@@ -221,7 +220,6 @@ async def test_refusals(server, sql):
 
 
 @pytest.mark.cases("repetition", before=3)
-@pytest.mark.timeout(240)
 @newest
 @pytest.mark.parametrize(("before", "after"), [(1, 3), (3, 2)])
 async def test_the_command_may_end_at_each_statement(server, sql, monkeypatch, before, after):
@@ -251,7 +249,6 @@ async def test_the_command_may_end_at_each_statement(server, sql, monkeypatch, b
 
 
 @pytest.mark.repetition
-@pytest.mark.timeout(240)
 @pytest.mark.parametrize("way", ["log_host", "failover", "crash"])
 async def test_with_a_standby(way):
     async with pair() as servers:

@@ -40,7 +40,6 @@ def _difference(found: list[str], expected: list[str]) -> str:
     return f"missing {missing[:5]}, {len(found) - len(set(found))} twice, at {place}: {found[place : place + 8]}"
 
 
-@pytest.mark.timeout(150)
 async def test_processes_share_the_changes_of_a_table(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     """More of them join while rows change. Every change is handled once, and those of a row in order. When they leave,
     the others take over."""
@@ -75,18 +74,18 @@ async def test_processes_share_the_changes_of_a_table(server: Postgres, sql: asy
         await eventually(lambda: _shards(first) == 4)
         async with second.running():
             writing = asyncio.create_task(write(5.0))
-            await eventually(lambda: (_shards(first), _shards(second)) == (2, 2), 30)
+            await eventually(lambda: (_shards(first), _shards(second)) == (2, 2))
             async with third.running():
-                await eventually(lambda: sorted(map(_shards, (first, second, third))) == [1, 1, 2], 30)
+                await eventually(lambda: sorted(map(_shards, (first, second, third))) == [1, 1, 2])
                 await writing
                 await write(0.5)  # the third may have joined after the last change
-                await eventually(lambda: all(seen[row][-1:] == [str(versions)] for row in rows), 30)
+                await eventually(lambda: all(seen[row][-1:] == [str(versions)] for row in rows))
                 expected = [*map(str, range(versions + 1))]
                 assert [_difference(found, expected) for found in seen.values() if found != expected] == []
                 assert all(by[name] > 0 for name in ("first", "second", "third"))
-            await eventually(lambda: (_shards(first), _shards(second)) == (2, 2), 30)
+            await eventually(lambda: (_shards(first), _shards(second)) == (2, 2))
         await sql.execute("delete from orders")
-        await eventually(lambda: all(seen[row][-1:] == ["deleted"] for row in rows), 30)
+        await eventually(lambda: all(seen[row][-1:] == ["deleted"] for row in rows))
 
 
 async def test_a_process_with_its_share_does_not_ask_for_other_shards(server, sql, monkeypatch):
@@ -111,7 +110,6 @@ async def test_a_process_with_its_share_does_not_ask_for_other_shards(server, sq
         await eventually(rests)
 
 
-@pytest.mark.timeout(150)
 async def test_a_paused_subscriber_leaves_its_shards_to_others(server: Postgres, sql: asyncpg.Connection[Any]) -> None:
     def member() -> App:
         @subscriber(Wal("orders", shards=SHARDS))
@@ -121,11 +119,11 @@ async def test_a_paused_subscriber_leaves_its_shards_to_others(server: Postgres,
 
     first, second = member(), member()
     async with first.running(), second.running():
-        await eventually(lambda: (_shards(first), _shards(second)) == (2, 2), 30)
+        await eventually(lambda: (_shards(first), _shards(second)) == (2, 2))
         await first.pause("handle")
-        await eventually(lambda: _shards(second) == 4, 30)
+        await eventually(lambda: _shards(second) == 4)
         await first.resume("handle")
-        await eventually(lambda: (_shards(first), _shards(second)) == (2, 2), 30)
+        await eventually(lambda: (_shards(first), _shards(second)) == (2, 2))
 
 
 @pytest.mark.parametrize(
@@ -202,7 +200,7 @@ async def test_existing_rows_of_all_shards(server: Postgres, sql: asyncpg.Connec
     await sql.execute("insert into orders select g, 'old' from generate_series(1, 3000) g")
     async with app_of(server, handle).running():
         await sql.execute("update orders set item = 'new' where id % 7 = 0")
-        await eventually(lambda: len(copy) == 3000, 30)
+        await eventually(lambda: len(copy) == 3000)
         await eventually(lambda: sum(item == "new" for item in copy.values()) == 3000 // 7)
     assert operations.count("snapshot") <= 3000
 

@@ -25,7 +25,7 @@ from tests.services.postgres_pair import BEFORE_UPGRADE, Node, Pair, UpgradeRefu
 
 from .kit import Order
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.slow
 PAGE = Path(__file__).parents[3] / "docs/changes/failover.md"
 TABLE = "create table orders (id int primary key, item text not null)"
 SLOT = "outbox"

@@ -14,7 +14,6 @@ from .kit import Order
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)
 async def test_changes_arrive_from_the_standby() -> None:
     """Also existing rows, which are copied from the primary."""
     copy: dict[int, str] = {}
@@ -37,14 +36,14 @@ async def test_changes_arrive_from_the_standby() -> None:
         async with app.running():
             await admin.execute("update orders set item = 'new' where id % 2 = 0")
             await admin.execute("insert into orders values (0, 'last')")
-            await eventually(lambda: len(copy) == 2001, 30)
+            await eventually(lambda: len(copy) == 2001)
             await eventually(lambda: sum(item == "new" for item in copy.values()) == 1000)
             active = "select count(*) from pg_replication_slots where active and plugin = 'pgoutput'"
             assert (await other.fetchval(active), await admin.fetchval(active)) == (1, 0)
             assert app.health().ok
         await admin.execute("insert into orders values (-1, 'while it was away')")
         async with app.running():
-            await eventually(lambda: -1 in copy, 30)
+            await eventually(lambda: -1 in copy)
 
 
 def test_mistakes() -> None:

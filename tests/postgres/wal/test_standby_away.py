@@ -21,7 +21,7 @@ from .kit import Order
 from .test_gaps import command as command
 from .test_slots_of_a_pair import TABLE, Shop
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("awaited", ["standby", "gone"])

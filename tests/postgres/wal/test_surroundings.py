@@ -118,7 +118,7 @@ async def test_a_locked_table_holds_up_no_other_one(server, sql, monkeypatch, ca
             await other.execute("lock t")
             reviews.clear()
             await sql.execute(f"insert into u values (1); {ORDER}")
-            await eventually(lambda: follower.seen and len(reviews) > 1, 30)
+            await eventually(lambda: follower.seen and len(reviews) > 1)
         assert await sql.fetchval(SENDER) == sender
     await other.close()
 
@@ -197,7 +197,7 @@ async def test_a_new_slot_waits_for_a_long_transaction_and_names_it(server, sql,
     async with sql.transaction():
         await sql.execute(ORDER)
         starting = asyncio.create_task(start())
-        await eventually(lambda: "waits for open transactions" in caplog.text, 20)
+        await eventually(lambda: "waits for open transactions" in caplog.text)
         tries = len(creations)
     await starting
     assert str(sql.get_server_pid()) in caplog.text

@@ -14,7 +14,7 @@ from streamfw.errors import BrokerUnavailable, NotRunning, ReplyTimeout, Unrouta
 from streamfw.message import new_message_id
 from streamfw_rabbit import RabbitBroker
 from streamfw_rabbit.connection import RabbitConnection
-from tests.helpers import eventually, pumps_of, reply_inboxes_of
+from tests.helpers import PATIENCE, eventually, pumps_of, reply_inboxes_of
 from tests.rabbit.rabbit_broker_kit import new_name, raw
 from tests.rabbit.rabbit_kit import TransportName
 from tests.services.rabbit import Rabbit
@@ -44,7 +44,7 @@ async def test_three_apps_ask_one_service(broker: RabbitBroker) -> None:
         App(name="two", brokers={"default": broker}).running() as two,
     ):
         calls = [(app, n) for n in range(50) for app in (one, two)]
-        answers = await asyncio.gather(*(app.request("double", Query(n), int, timeout=20) for app, n in calls))
+        answers = await asyncio.gather(*(app.request("double", Query(n), int, timeout=PATIENCE) for app, n in calls))
     assert answers == [2 * n for _, n in calls]
 
 
@@ -62,7 +62,7 @@ async def test_a_late_answer_is_counted_and_goes_to_nobody(broker: RabbitBroker)
         go.set()
         (inbox,) = reply_inboxes_of(app)
         await eventually(lambda: inbox.late == 1)
-        assert await app.request("slow", Query(2), int, timeout=20) == 1
+        assert await app.request("slow", Query(2), int, timeout=PATIENCE) == 1
 
 
 async def test_nothing_is_a_reply_too_and_an_outcome_is_none(broker: RabbitBroker) -> None:
@@ -74,8 +74,8 @@ async def test_nothing_is_a_reply_too_and_an_outcome_is_none(broker: RabbitBroke
         return Retry(after=0.01) if query.number == 2 and attempts.count(2) == 1 else None
 
     async with App(find, brokers={"default": broker}).running() as app:
-        assert await app.request("find", Query(1), int | None, timeout=20) is None  # type: ignore[arg-type]
-        assert await app.request("find", Query(2), int | None, timeout=20) is None  # type: ignore[arg-type]
+        assert await app.request("find", Query(1), int | None, timeout=PATIENCE) is None  # type: ignore[arg-type]
+        assert await app.request("find", Query(2), int | None, timeout=PATIENCE) is None  # type: ignore[arg-type]
     assert attempts == [1, 2, 2]
 
 
@@ -89,15 +89,15 @@ async def test_a_request_that_waited_on_the_server_is_answered(broker: RabbitBro
         return Retry(after=1.0) if len(attempts) == 1 else 7
 
     async with App(find, brokers={"default": broker}).running() as app:
-        assert await app.request("find", Query(1), int, timeout=20) == 7
+        assert await app.request("find", Query(1), int, timeout=PATIENCE) == 7
     assert attempts == [1, 1]
 
 
 async def test_a_request_that_nobody_takes(broker: RabbitBroker) -> None:
     async with App(double, brokers={"default": broker}).running() as app:
         with pytest.raises(Unroutable):
-            await app.request(new_name("nobody"), Query(1), int, timeout=20)
-        assert await app.request("double", Query(1), int, timeout=20) == 2
+            await app.request(new_name("nobody"), Query(1), int, timeout=PATIENCE)
+        assert await app.request("double", Query(1), int, timeout=PATIENCE) == 2
 
 
 async def test_a_lost_connection_fails_what_waits_and_the_next_request_works(
@@ -126,11 +126,11 @@ async def test_a_lost_connection_fails_what_waits_and_the_next_request_works(
 
         async def answered() -> bool:
             try:
-                return await app.request("slow", Query(5), int, timeout=20) == 5
+                return await app.request("slow", Query(5), int, timeout=PATIENCE) == 5
             except BrokerUnavailable:
                 return False
 
-        await eventually(answered, 20)
+        await eventually(answered)
         await eventually(lambda: app.health().ok)
 
 
@@ -170,7 +170,7 @@ async def test_other_programs_ask_and_answer(broker: RabbitBroker, rabbit: Rabbi
         assert got == [(b"42", "c-1")]
 
         queue = await other.declare(new_name("theirs"))
-        asked = asyncio.ensure_future(app.request(queue, Query(5), int, timeout=20))
+        asked = asyncio.ensure_future(app.request(queue, Query(5), int, timeout=PATIENCE))
         request = await eventually(lambda: other.get(queue))
         assert request is not None
         properties = request.header.properties
@@ -190,11 +190,11 @@ async def test_a_reply_to_somebody_who_is_gone_is_dropped(broker: RabbitBroker, 
 
     async with App(double, note, brokers={"default": broker}).running() as app:
         async with App(name="asker", brokers={"default": broker}).running() as asker:
-            assert await asker.request("note", Query(1), int, timeout=20) == 1
+            assert await asker.request("note", Query(1), int, timeout=PATIENCE) == 1
         gone = Outgoing(name=addresses[0], body=b"1", message_id=new_message_id())
         assert not any(await app.connection().publish([gone])), "nobody can tell"
         await app.publish("double", Query(1), reply_to=addresses[0], correlation_id="c")
-        assert await app.request("double", Query(2), int, timeout=20) == 4
+        assert await app.request("double", Query(2), int, timeout=PATIENCE) == 4
         assert app.health().ok
 
 
@@ -213,14 +213,14 @@ async def test_a_forged_reply_address_harms_nobody(broker: RabbitBroker, forged:
     async with App(double, brokers={"default": broker}).running() as app:
         connection = app.connection()
         assert isinstance(connection, RabbitConnection)
-        assert await app.request("double", Query(1), int, timeout=20) == 2
+        assert await app.request("double", Query(1), int, timeout=PATIENCE) == 2
         before = connection.publishing.connects
-        asked = [asyncio.ensure_future(app.request("double", Query(n), int, timeout=20)) for n in range(50)]
+        asked = [asyncio.ensure_future(app.request("double", Query(n), int, timeout=PATIENCE)) for n in range(50)]
         for _ in range(3):
             await app.publish("double", Query(1), reply_to=forged, correlation_id="c")
         assert await asyncio.gather(*asked) == [2 * n for n in range(50)]
         pump = pumps_of(app)[0]
-        await eventually(lambda: pump.counters.acked >= 54, 20)
+        await eventually(lambda: pump.counters.acked >= 54)
         assert pump.counters.retried == 0, "a reply that nobody can get is no failure"
         assert connection.publishing.connects == before
         assert app.health().ok

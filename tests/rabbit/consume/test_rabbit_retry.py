@@ -25,7 +25,7 @@ from streamfw_rabbit.consume.delivery import RabbitDelivery
 from streamfw_rabbit.consume.source import RabbitSource
 from streamfw_rabbit.topology import retry_queues as retry
 from streamfw_rabbit.topology.retry_queues import LEVELS, LONGEST, Ladder, digits_of
-from tests.helpers import eventually, pumps_of
+from tests.helpers import BEFORE_TIMERS, eventually, pumps_of
 from tests.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, outgoing, send, source_of
 from tests.services.rabbit import Rabbit
 
@@ -276,7 +276,7 @@ async def test_a_message_with_a_pause_left_does_not_hold_up_the_next(connection:
         await eventually(lambda: _has_unread(source, 1))
         await send(connection, outgoing(name, b"next"))
         await eventually(lambda: _has_unread(source, 2))
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(BEFORE_TIMERS):
             assert [delivery.body for delivery in await source.fetch(1, 1000)] == [b"next"]
 
 

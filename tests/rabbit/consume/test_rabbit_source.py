@@ -19,7 +19,7 @@ from streamfw_rabbit.amqp.channel import Channel, Properties
 from streamfw_rabbit.connection import RabbitConnection
 from streamfw_rabbit.consume.delivery import RabbitDelivery
 from streamfw_rabbit.errors import NotFound
-from tests.helpers import eventually, pumps_of
+from tests.helpers import PATIENCE, eventually, pumps_of
 from tests.rabbit.rabbit_broker_kit import (
     HANDS,
     Raw,
@@ -263,17 +263,17 @@ async def test_a_queue_that_is_broken_on_the_server_stops_nobody_else(rabbit: Ra
         def tried_apart() -> bool:
             return "INTERNAL_ERROR" in pumps["broken"].health().detail and pumps["well"].health().ok
 
-        await eventually(tried_apart, 20)
+        await eventually(tried_apart)
         connects = connection.consuming.connects
         await send(connection, outgoing("well", b"1"))
         await eventually(lambda: handled == [b"1"])
         troubles = id(pumps["broken"].troubles["fetching"])
-        await eventually(lambda: id(pumps["broken"].troubles["fetching"]) != troubles, 20)
+        await eventually(lambda: id(pumps["broken"].troubles["fetching"]) != troubles)
         assert connection.consuming.connects == connects, "trying again costs nobody a connection"
         assert not app.health().ok
         async with raw(rabbit) as other:
             await other.delete("broken.shop")
-        await eventually(lambda: app.health().ok, 30)
+        await eventually(lambda: app.health().ok)
         await send(connection, outgoing("broken", b"2"))
         await eventually(lambda: handled == [b"1", b"broken 2"])
 
@@ -307,7 +307,7 @@ async def test_an_app_ends_with_a_clear_error_when_its_queue_is_gone(rabbit: Rab
     async def handle(number: int) -> None: ...
 
     async def lives() -> None:
-        async with asyncio.timeout(20), App(handle, brokers={"default": RabbitBroker(rabbit.url)}).running():
+        async with asyncio.timeout(PATIENCE), App(handle, brokers={"default": RabbitBroker(rabbit.url)}).running():
             await other.delete(queue)
             await asyncio.Event().wait()
 
@@ -336,7 +336,7 @@ async def test_every_subscriber_consumes_again_after_a_restart(own_rabbit: OwnRa
         await asyncio.to_thread(own_rabbit.stop)
         await eventually(lambda: not app.health().ok)
         await asyncio.to_thread(own_rabbit.start)
-        await eventually(lambda: app.health().ok, 20)
+        await eventually(lambda: app.health().ok)
 
         async def sent() -> bool:
             try:
@@ -346,8 +346,8 @@ async def test_every_subscriber_consumes_again_after_a_restart(own_rabbit: OwnRa
                 return False
             return True
 
-        await eventually(sent, 20)
-        await eventually(lambda: all(numbers == set(range(51)) for numbers in handled.values()), 20)
+        await eventually(sent)
+        await eventually(lambda: all(numbers == set(range(51)) for numbers in handled.values()))
 
 
 async def test_one_consumer_of_an_order_at_a_time(connection: RabbitConnection, rabbit: Rabbit) -> None:

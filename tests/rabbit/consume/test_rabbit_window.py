@@ -336,7 +336,7 @@ async def test_no_message_waits_for_slow_handlers_until_the_server_takes_it_back
     async with app.running():
         for number in range(6):
             await app.publish(name, number)
-        await eventually(lambda: len(begun) == 6, 30.0)
+        await eventually(lambda: len(begun) == 6)
     assert begun == list(range(6))
     assert not [r.message for r in caplog.records if "the server closed" in r.message]
 

@@ -325,12 +325,12 @@ async def test_a_server_that_is_away_is_unavailable_in_time(own_rabbit: OwnRabbi
         async def sent() -> bool:
             return await send(connection, outgoing("orders")) == [None]
 
-        await eventually(sent, 20)
+        await eventually(sent)
 
         async def well() -> bool:  # the other connection may take a moment longer
             return (await connection.check()).ok
 
-        await eventually(well, 20)
+        await eventually(well)
 
 
 @pytest.mark.repetition
@@ -362,7 +362,7 @@ async def test_a_queue_that_confirms_nothing_keeps_no_other_from_publishing(
         async def stored() -> bool:
             return await send(connection, outgoing("stuck")) == [None]
 
-        await eventually(stored, 20)
+        await eventually(stored)
 
 
 async def test_what_waits_to_be_sent_is_answered_when_the_connection_closes(rabbit: Rabbit) -> None:
@@ -426,7 +426,7 @@ async def test_a_frozen_server_is_an_unknown_outcome_in_time(own_rabbit: OwnRabb
         async def sent() -> bool:
             return await send(connection, outgoing("orders", b"after")) == [None]
 
-        await eventually(sent, 20)
+        await eventually(sent)
         assert len(await taker.take_all(0.5)) >= 2
 
 

@@ -18,7 +18,7 @@ from streamfw.testing.conformance import OffsetsConformance, _offsets
 from streamfw_postgres import PostgresOffsets
 from streamfw_postgres.offsets import _STORE
 from streamfw_rabbit import MemoryOffsets, ServerOffsets
-from tests.helpers import eventually
+from tests.helpers import PATIENCE, eventually
 from tests.rabbit.rabbit_broker_kit import raw
 from tests.services._rabbit_control import term
 from tests.services.postgres import Postgres
@@ -347,7 +347,7 @@ async def test_a_connection_to_a_stream_server_that_ends_is_noticed_at_once(rabb
     await make_stream(rabbit)
     async with Proxy.to_tcp(rabbit.host, rabbit.stream_port) as proxy:
         url = rabbit.stream_url.replace(f":{rabbit.stream_port}/", f":{proxy.port}/")
-        async with opened(ServerOffsets(url, timeout=600), in_stream(rabbit)) as bookmark, asyncio.timeout(20):
+        async with opened(ServerOffsets(url, timeout=600), in_stream(rabbit)) as bookmark, asyncio.timeout(PATIENCE):
             await bookmark.take()
             proxy.black_hole()
             storing = asyncio.create_task(bookmark.store(1))

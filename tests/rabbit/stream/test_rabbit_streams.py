@@ -41,7 +41,7 @@ from streamfw_rabbit.stream import membership as stream_readership
 from streamfw_rabbit.stream import stream as streams
 from streamfw_rabbit.stream.reader import survey
 from streamfw_rabbit.stream.stream import lock_name
-from tests.helpers import eventually, pumps_of
+from tests.helpers import PATIENCE, eventually, pumps_of
 from tests.rabbit.rabbit_broker_kit import outgoing, raw, send
 from tests.rabbit.rabbit_streams_kit import (
     NAME,
@@ -303,7 +303,7 @@ async def test_an_app_that_is_cut_again_and_again_handles_each_once(rabbit: Rabb
             await on.cut()
             # What goes out on the old connection meanwhile would end unknown.
             await eventually(lambda: on.connection.publishing.connects > connects)  # noqa: B023 - awaited at once
-        await eventually(lambda: len(seen) >= 2000, 20)
+        await eventually(lambda: len(seen) >= 2000)
         assert sorted(seen) == list(range(2000))
         await eventually(lambda: app.health().ok)
 
@@ -418,7 +418,7 @@ async def test_a_process_that_is_killed_is_followed_from_what_it_stored(rabbit: 
             sys.executable, str(script), rabbit.url, database.dsn, stdout=asyncio.subprocess.PIPE
         )
         assert process.stdout is not None
-        handled = [int(await asyncio.wait_for(process.stdout.readline(), 20)) for _ in range(120)]
+        handled = [int(await asyncio.wait_for(process.stdout.readline(), PATIENCE)) for _ in range(120)]
         process.kill()
         handled += [int(line) for line in (await process.stdout.read()).split()]
         await process.wait()

@@ -19,7 +19,7 @@ from streamfw_rabbit.connection import RabbitConnection
 from streamfw_rabbit.errors import AccessRefused, NotFound, PreconditionFailed
 from streamfw_rabbit.stream import membership as stream_readership
 from streamfw_rabbit.stream.reader import survey
-from tests.helpers import eventually
+from tests.helpers import BEFORE_TIMERS, eventually
 from tests.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, outgoing, raw, send, version_of
 from tests.rabbit.rabbit_kit import TransportName
 from tests.services._homes import free_port
@@ -302,7 +302,7 @@ async def test_a_stream_that_is_deleted_while_it_is_opened_is_declared_again(
 async def test_wrong_credentials_end_the_app_at_once(rabbit: Rabbit, transport: TransportName) -> None:
     for wrong in (replace(rabbit, password="no"), replace(rabbit, user="nobody"), replace(rabbit, vhost="nowhere")):
         broker = RabbitBroker(wrong.url, transport=transport)
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(BEFORE_TIMERS):
             with pytest.raises(AccessRefused) as caught:
                 async with App(brokers={"default": broker}).running():
                     pytest.fail("it ran")
@@ -325,7 +325,7 @@ async def test_a_permission_that_is_refused_ends_the_app_at_once(
     async def handle(number: int) -> None: ...
 
     broker = RabbitBroker(rabbit.url, transport=transport)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(BEFORE_TIMERS):
         with pytest.raises(AccessRefused, match=said):
             async with App(handle, name="shop", brokers={"default": broker}).running():
                 pytest.fail("it ran")
@@ -338,7 +338,7 @@ async def test_a_right_that_is_taken_away_while_it_runs(rabbit: Rabbit, transpor
     app = App(handle, name="shop", brokers={"default": RabbitBroker(rabbit.url, transport=transport)})
 
     async def lives() -> None:
-        async with asyncio.timeout(20), app.running():
+        async with asyncio.timeout(BEFORE_TIMERS), app.running():
             rabbit.permit(configure="")
             await asyncio.to_thread(rabbit.close_connections)
             await asyncio.Event().wait()
@@ -350,7 +350,7 @@ async def test_a_right_that_is_taken_away_while_it_runs(rabbit: Rabbit, transpor
 async def test_a_server_that_is_away_is_no_refusal(transport: TransportName) -> None:
     broker = RabbitBroker(f"amqp://127.0.0.1:{free_port()}", transport=transport)
     with pytest.raises(BrokerUnavailable, match=r"127\.0\.0\.1"):
-        async with asyncio.timeout(5), broker.connect():
+        async with asyncio.timeout(BEFORE_TIMERS), broker.connect():
             pytest.fail("it connected")
 
 
@@ -361,7 +361,7 @@ async def test_one_of_several_hosts(rabbit: Rabbit, transport: TransportName) ->
     async def handle(number: int) -> None: ...
 
     app = App(handle, brokers={"default": RabbitBroker(both, transport=transport)})
-    async with asyncio.timeout(20), app.running():
+    async with asyncio.timeout(BEFORE_TIMERS), app.running():
         await app.publish("orders", 1)
         assert app.health().ok
 

@@ -594,6 +594,7 @@ async def test_the_last_reason_is_told_when_the_time_is_over() -> None:
             pass
 
 
+@pytest.mark.virtual_time
 async def test_one_bound_for_the_whole_start() -> None:
     """Not one for each broker and subscriber."""
     broker = FakeBroker(away(), away())
@@ -605,7 +606,7 @@ async def test_one_bound_for_the_whole_start() -> None:
     with pytest.raises(BrokerUnavailable):
         async with app.running():
             pass
-    assert loop.time() - began < 5
+    assert loop.time() - began == pytest.approx(0.5, abs=0.1)
 
 
 async def test_a_terminal_error_is_not_waited_for() -> None:

@@ -17,6 +17,7 @@ from streamfw.config.reading import read
 from streamfw.errors import ConfigError, Unsupported
 from streamfw.memory import MemoryBroker
 from streamfw.testing.synthetic import PositionalBroker
+from tests.helpers import PATIENCE
 
 
 def mistakes(app: App) -> str:
@@ -177,6 +178,6 @@ def test_it_runs_where_signals_are_those_of_windows(tmp_path: Path) -> None:
     """Without SIGHUP, and without an event loop that handles signals."""
     (tmp_path / "streamfw.toml").write_text("uvloop = false")
     command = [sys.executable, "-c", WINDOWS]
-    run = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False, timeout=30)
+    run = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False, timeout=PATIENCE)
     assert run.stdout.split() == ["shipped", "1", "drained"], run.stderr
     assert run.returncode == 0

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from streamfw.app.process import _run
+from tests.helpers import PATIENCE
 
 HEAD = """
 import asyncio, sys
@@ -62,7 +63,7 @@ class Program:
     async def until(self, text: str) -> None:
         """Wait for a line on standard output that holds `text`."""
         assert self._process.stdout is not None
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(PATIENCE):
             while True:
                 line = (await self._process.stdout.readline()).decode()
                 assert line, f"it ended without {text!r}: {self.lines} {await self._errors()}"
@@ -75,7 +76,7 @@ class Program:
 
     async def end(self) -> tuple[int, str, str]:
         """Exit code, the rest of standard output, standard error."""
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(PATIENCE):
             out, errors = await self._process.communicate()
         assert self._process.returncode is not None
         return self._process.returncode, out.decode(), errors.decode()

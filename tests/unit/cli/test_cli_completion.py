@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from streamfw.cli.completion import complete_app, completing, join_colons
+from tests.helpers import PATIENCE
 
 SHOP = "import streamfw\napp = streamfw.App()\napply = 3\n"
 BINARIES = str(Path(sys.executable).parent)
@@ -120,7 +121,7 @@ class Shell:
         os.write(self._terminal, keys.encode())
 
     def until(self, text: str) -> None:
-        end = time.monotonic() + 20
+        end = time.monotonic() + PATIENCE
         while text not in self._seen:
             if not select.select([self._terminal], [], [], max(0.0, end - time.monotonic()))[0]:
                 raise AssertionError(f"bash did not show {text!r}: {self._seen!r}")

@@ -29,7 +29,7 @@ from streamfw.errors import BrokerRefused, BrokerUnavailable, NotRunning
 from streamfw.integrations.asgi import HealthEndpoint, health, lifespan, liveness, readiness
 from streamfw.integrations.fastapi import Stream, current_app
 from streamfw.testing import TestApp
-from tests.helpers import eventually
+from tests.helpers import PATIENCE, eventually
 from tests.unit.app.test_app import FakeBroker, Pool
 
 
@@ -452,11 +452,11 @@ class Service:
         )
 
     def get(self, path: str) -> httpx.Response:
-        return httpx.get(self.url + path, timeout=30)
+        return httpx.get(self.url + path, timeout=PATIENCE)
 
     def end(self) -> str:
         """What it wrote; it has ended, or does not within half a minute."""
-        written, _ = self.process.communicate(timeout=30)
+        written, _ = self.process.communicate(timeout=PATIENCE)
         return written
 
     def close(self) -> None:

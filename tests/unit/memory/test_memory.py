@@ -23,7 +23,7 @@ from streamfw.errors import (
 from streamfw.memory.broker import MemoryBroker
 from streamfw.message import ERROR, Headers, Outgoing, new_message_id
 from streamfw.outcome import ACK, RELEASE, DeadLetter, Drop, Outcome, Retry
-from tests.helpers import eventually
+from tests.helpers import PATIENCE, eventually
 
 MIB = 2**20
 
@@ -199,7 +199,7 @@ async def test_a_wake_that_a_stopped_source_got_is_passed_on() -> None:
         await connection.publish(numbered(1))
         await first.stop()
         assert await stopping == 0
-        assert await asyncio.wait_for(other, 5) == 1
+        assert await asyncio.wait_for(other, PATIENCE) == 1
 
 
 async def _fetch_count(source: Source) -> int:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.helpers import PATIENCE
 from tests.newcomer.blocks import ROOT, Page
 
 pytestmark = pytest.mark.slow
@@ -74,7 +75,7 @@ def run_pytest(directory: Path, *arguments: str) -> str:
     command = [sys.executable, "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider", "-p", "no:xdist"]
     done = subprocess.run(
         [*command, "--rootdir", str(directory), *arguments],
-        cwd=directory, env=environ, capture_output=True, text=True, timeout=50, check=False,
+        cwd=directory, env=environ, capture_output=True, text=True, timeout=PATIENCE, check=False,
     )  # fmt: skip
     return done.stdout + done.stderr
 

@@ -19,7 +19,7 @@ from tests.unit.cli_rig import SERVICE, SLOW, Running, Start, starting
 BROKEN = "if True\n    pass"
 
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

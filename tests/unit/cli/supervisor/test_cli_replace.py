@@ -19,7 +19,7 @@ AWAY = SERVICE + "\napp = away\n"
 BRITTLE = SERVICE.replace('note("ran")', 'note("ran"); asyncio.get_running_loop().call_later(0.2, os._exit, 3)', 1)
 
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from streamfw.cli.supervisor import fleet, worker
 from streamfw.outcome import Backoff
 from tests.unit.cli_rig import SERVICE, SLOW, Start, starting
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

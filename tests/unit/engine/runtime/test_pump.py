@@ -19,8 +19,9 @@ from streamfw.broker import Delivery
 from streamfw.errors import BrokerRefused, Rejected, Unavailable
 from streamfw.outcome import Ack, Backoff, DeadLetter, Drop, Policy, Retry
 from streamfw.vocabulary.middleware import Next
-from tests.helpers import eventually
+from tests.helpers import BEFORE_TIMERS, PATIENCE, eventually
 from tests.unit.rig import BARE, NATIVE, FakeSource, Order, away, prepared, pumping, quick, run_all, turns
+from tests.virtual_time import in_virtual_time, now
 
 leak: contextvars.ContextVar[object] = contextvars.ContextVar("leak", default=None)
 either_way = pytest.mark.parametrize("capabilities", [NATIVE, BARE], ids=["native", "bare"])
@@ -189,7 +190,7 @@ async def test_timeout(workers: int, isolated: bool) -> None:
         if kind == 3:
             await asyncio.sleep(10)
         if kind == 4:
-            async with asyncio.timeout(5):
+            async with asyncio.timeout(BEFORE_TIMERS):
                 await asyncio.sleep(10)
         if kind == 5:
             with anyio.move_on_after(5):
@@ -211,20 +212,21 @@ async def test_timeout(workers: int, isolated: bool) -> None:
     assert rig.pump.worker_pool.replaced >= 16, "a task that was cancelled is never reused"
 
 
+@in_virtual_time
 async def test_a_timeout_is_not_early() -> None:
     took: list[float] = []
 
     async def handle(order: Order) -> None:
-        began = time.monotonic()
+        began = now()
         try:
             await asyncio.sleep(10)
         finally:
-            took.append(time.monotonic() - began)
+            took.append(now() - began)
 
     await run_all(handle, prepared(12), workers=3, timeout=0.05, policy=Policy(attempts=1))
     assert len(took) == 12
     assert min(took) >= 0.049
-    assert min(took) < 0.5, "and by one timer, not by a wheel of ticks"
+    assert max(took) < 0.06, "and by one timer, not by a wheel of ticks"
 
 
 async def test_a_short_handler_after_a_long_one_has_all_its_time() -> None:
@@ -688,7 +690,7 @@ async def test_what_the_broker_never_takes_holds_up_neither_a_drain_nor_its_sour
         assert await rig.pump.control.quiesce(5.0), "everything is settled that can be"
         rig.pump.control.release()
         left = len(rig.connection.publish_faults)
-        await asyncio.wait_for(rig.drain(600), 20)
+        await asyncio.wait_for(rig.drain(600), PATIENCE)
         assert len(rig.connection.publish_faults) < left, "it was tried once more"
     assert source.settlements == []
     assert [m.position for m in source.queue] == [0, 1, 2]

@@ -224,7 +224,6 @@ class Trial:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)
 async def test_fuzz(monkeypatch: pytest.MonkeyPatch) -> None:
     def soon(attempt: int) -> float:
         return 0.001

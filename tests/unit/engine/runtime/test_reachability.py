@@ -22,6 +22,7 @@ from tests.unit.rig import FakeSource, Order, away, prepared, pumping
 async def _nothing(order: Order) -> None: ...
 
 
+@pytest.mark.virtual_time
 async def test_the_first_success_ends_the_pauses_of_all_others() -> None:
     now = 100.0
     reachability = Reachability(lambda: now)

@@ -22,10 +22,9 @@ from streamfw.component import Component
 from streamfw.errors import ConfigError
 from streamfw.observe.http.reports import report_of
 from streamfw.observe.http.server import address_of
-from tests.helpers import eventually_blocking
+from tests.helpers import PATIENCE, eventually_blocking
 from tests.unit.cli_rig import Running, Start, starting
 
-pytestmark = pytest.mark.timeout(120)
 TOKEN = "let-me-in"
 
 
@@ -44,7 +43,7 @@ def port_of(running: Running) -> str:
 
 def get(url: str) -> tuple[int, str]:
     try:
-        with urllib.request.urlopen(url, timeout=20) as answer:
+        with urllib.request.urlopen(url, timeout=PATIENCE) as answer:
             return answer.status, answer.read().decode()
     except urllib.error.HTTPError as error:
         with error:
@@ -54,7 +53,7 @@ def get(url: str) -> tuple[int, str]:
 def post(url: str, token: str = TOKEN) -> tuple[int, Any]:
     request = urllib.request.Request(url, method="POST", headers={"Authorization": f"Bearer {token}"})
     try:
-        with urllib.request.urlopen(request, timeout=20) as answer:
+        with urllib.request.urlopen(request, timeout=PATIENCE) as answer:
             return answer.status, json.loads(answer.read())
     except urllib.error.HTTPError as error:
         with error:
@@ -149,7 +148,7 @@ def test_a_paused_subscriber_stays_paused_in_a_new_process(start: Start) -> None
     assert paused(url) == ["1", "1"]
     os.kill(min(workers), signal.SIGKILL)
     running.until_said("runs with", 3)
-    eventually_blocking(lambda: paused(url) == ["1", "1"], 30, "the new process is paused too")
+    eventually_blocking(lambda: paused(url) == ["1", "1"], message="the new process is paused too")
     assert json.loads(get(f"{url}/health/ready")[1])["ok"]
     assert post(f"{url}/subscribers/work/resume")[0] == 200
     assert paused(url) == ["0", "0"]

@@ -15,14 +15,13 @@ import pytest
 
 from streamfw import App, Attempt, subscriber
 from streamfw_postgres import PostgresBroker
-from tests.helpers import eventually, eventually_blocking, pumps_of
+from tests.helpers import PATIENCE, eventually, eventually_blocking, pumps_of
 from tests.services.postgres import Postgres
 
 pytestmark = [pytest.mark.slow, pytest.mark.postgres]
 
 
 ROOT = Path(__file__).parents[5]
-SOON = 30.0
 LEASE = 3.0  # seconds
 
 
@@ -36,7 +35,7 @@ async def test_a_thread_that_is_overdue_keeps_its_lease(database: Postgres) -> N
     @subscriber("orders", timeout=0.05, attempts=1)
     def handle(order: Order, attempt: Annotated[int, Attempt]) -> None:
         runs[0] += 1
-        assert go.wait(SOON)
+        assert go.wait(PATIENCE)
 
     def broker() -> PostgresBroker:
         return PostgresBroker(database.dsn, auto_migrate=True, lease=LEASE)
@@ -88,9 +87,9 @@ async def test_what_a_thread_still_handles_is_not_given_back_when_the_process_en
             async with App(brokers={"default": PostgresBroker(database.dsn, auto_migrate=True)}).running() as app:
                 for number in (1, 2):
                     await app.publish("orders", number, message_id=f"m{number}")
-            eventually_blocking(lambda: all((tmp_path / f"runs-{number}").exists() for number in (1, 2)), SOON)
+            eventually_blocking(lambda: all((tmp_path / f"runs-{number}").exists() for number in (1, 2)), PATIENCE)
             process.send_signal(signal.SIGTERM)
-            _, log = process.communicate(timeout=SOON)
+            _, log = process.communicate(timeout=PATIENCE)
         finally:
             process.kill()
     rows = await sql.fetch("select body, lease_until > now() as leased from streamfw.message")

@@ -20,14 +20,13 @@ from streamfw import App, Batch, Message, Next, Router, subscriber
 from streamfw.engine.runtime.offload.processes import Processes
 from streamfw.errors import BuildError
 from streamfw.memory.broker import MemoryBroker
-from tests.helpers import eventually, eventually_blocking, pumps_of
+from tests.helpers import PATIENCE, eventually, eventually_blocking, pumps_of
 from tests.unit import blocking_handlers as handlers
 from tests.unit.blocking_handlers import Done, Order
 
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[5]
-SOON = 30.0  # seconds: an interpreter has to start, on a busy machine
 
 
 @pytest.fixture(autouse=True)
@@ -35,7 +34,7 @@ def _no_process_is_left_behind() -> Iterator[None]:
     # Not their descendants: a shared server that this worker has started may start processes at any time.
     before = {process.pid for process in psutil.Process().children()}
     yield
-    eventually_blocking(lambda: {one.pid for one in psutil.Process().children()} <= before, SOON)
+    eventually_blocking(lambda: {one.pid for one in psutil.Process().children()} <= before, PATIENCE)
 
 
 class Finished:
@@ -51,7 +50,7 @@ class Finished:
         self.handler = finished
 
     async def wait(self, count: int) -> list[Done]:
-        await eventually(lambda: len(self.got) >= count, SOON)
+        await eventually(lambda: len(self.got) >= count, PATIENCE)
         return self.got
 
 
@@ -69,7 +68,7 @@ def is_alive(pid: int) -> bool:
 
 
 async def pid_in(path: Path) -> int:
-    await eventually(path.exists, SOON)
+    await eventually(path.exists, PATIENCE)
     return int(path.read_text())
 
 
@@ -122,7 +121,7 @@ async def test_outcomes_and_errors_come_back_as_what_they_are() -> None:
             await app.publish("outcomes", Order(number))
         await app.publish("outcomes", b"{}")
         counters = pumps_of(app)[0].counters
-        await eventually(lambda: counters.dead == 5 and counters.acked == 2, SOON)
+        await eventually(lambda: counters.dead == 5 and counters.acked == 2, PATIENCE)
         assert counters.dropped == 1
         reasons = await letters(app, "outcomes.dead", 5)
     expected = [
@@ -142,7 +141,7 @@ async def test_a_batch_a_bad_element_and_a_partial_failure() -> None:
         for body in (Order(1), Order(-2), b"{", Order(3)):
             await app.publish("list", body)
         counters = pumps_of(app)[0].counters
-        await eventually(lambda: counters.settled == 4, SOON)
+        await eventually(lambda: counters.settled == 4, PATIENCE)
         assert (counters.acked, counters.dead) == (2, 2)
         assert "Custom: -2" in await letters(app, "list.dead", 2)
 
@@ -152,7 +151,7 @@ async def test_a_batch_of_messages() -> None:
     async with App(handler).running() as app:
         for number in range(2):
             await app.publish("messages", Order(number), message_id=f"m{number}")
-        await eventually(lambda: pumps_of(app)[0].counters.dead == 2, SOON)
+        await eventually(lambda: pumps_of(app)[0].counters.dead == 2, PATIENCE)
         assert sorted(await letters(app, "messages.dead", 2)) == ["m0", "m1"]
 
 
@@ -193,7 +192,7 @@ async def test_a_child_that_is_killed_fails_its_message_alone(tmp_path: Path) ->
         counters = pumps_of(app)[0].counters
         await eventually(lambda: counters.acked == 2)
         assert (counters.retried, counters.dead) == (1, 0)
-        await eventually(lambda: len(pool(app).pids) == 2, SOON)
+        await eventually(lambda: len(pool(app).pids) == 2, PATIENCE)
         assert victim not in pool(app).pids
         assert pool(app).deaths == 1
 
@@ -202,12 +201,12 @@ async def test_a_message_that_kills_its_child_each_time_goes_by_the_policy() -> 
     async with App(handlers.kills_itself).running() as app:
         await app.publish("poison", Order(1), message_id="m1")
         counters = pumps_of(app)[0].counters
-        await eventually(lambda: counters.dead == 1, SOON)
+        await eventually(lambda: counters.dead == 1, PATIENCE)
         assert counters.retried == 1
         (reason,) = await letters(app, "poison.dead")
         assert reason.startswith("WorkerDied: the process ")
         assert reason.endswith(" of kills_itself('poison') was ended by SIGKILL")
-        await eventually(lambda: pool(app).deaths == 2 and len(pool(app).pids) == 1, SOON)
+        await eventually(lambda: pool(app).deaths == 2 and len(pool(app).pids) == 1, PATIENCE)
 
 
 async def test_children_that_die_with_nothing_to_do_cost_no_message_anything() -> None:
@@ -216,7 +215,7 @@ async def test_children_that_die_with_nothing_to_do_cost_no_message_anything() -
         before = set(pool(app).pids)
         for pid in before:
             os.kill(pid, signal.SIGKILL)
-        await eventually(lambda: len(pool(app).pids) == 2 and before.isdisjoint(pool(app).pids), SOON)
+        await eventually(lambda: len(pool(app).pids) == 2 and before.isdisjoint(pool(app).pids), PATIENCE)
         for number in range(10):
             await app.publish("all", Order(number))
         await done.wait(10)
@@ -230,12 +229,12 @@ async def test_a_timeout_kills_the_child_and_all_that_it_started(tmp_path: Path)
         child = await pid_in(tmp_path / "runs1-1")
         grandchild = int((tmp_path / "grandchild-1").read_text())
         assert is_alive(grandchild)
-        await eventually(lambda: pumps_of(app)[0].counters.dead == 1, SOON)
+        await eventually(lambda: pumps_of(app)[0].counters.dead == 1, PATIENCE)
         assert not is_alive(child)
         await eventually(lambda: not is_alive(grandchild))
         (reason,) = await letters(app, "overdue.dead")
         assert reason.startswith("TimeoutError")
-        await eventually(lambda: len(pool(app).pids) == 1, SOON)
+        await eventually(lambda: len(pool(app).pids) == 1, PATIENCE)
         assert pool(app).deaths == 0, "it was we who ended it"
 
 
@@ -255,7 +254,7 @@ async def test_a_drain_kills_what_does_not_end_and_gives_it_back(tmp_path: Path)
 
 
 async def test_a_drain_lets_a_child_finish(tmp_path: Path) -> None:
-    app = App(handlers.stops, drain_timeout=SOON)
+    app = App(handlers.stops, drain_timeout=PATIENCE)
     async with app.running():
         await app.publish("stops", Order(1, str(tmp_path)))
         child = await pid_in(tmp_path / "runs1-1")
@@ -329,7 +328,7 @@ def script(tmp_path: Path, text: str) -> subprocess.CompletedProcess[str]:
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     command = [sys.executable, "shop.py"]
     return subprocess.run(
-        command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=SOON, check=False
+        command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=PATIENCE, check=False
     )
 
 
@@ -365,11 +364,11 @@ def test_no_child_outlives_its_parent_however_that_ends(tmp_path: Path) -> None:
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as parent:
         assert parent.stdout is not None
         pids = [int(pid) for pid in parent.stdout.readline().split()]
-        eventually_blocking((tmp_path / "runs1-1").exists, SOON)  # one of them never gives its interpreter away
+        eventually_blocking((tmp_path / "runs1-1").exists, PATIENCE)  # one of them never gives its interpreter away
         assert len(pids) == 3
         assert all(is_alive(pid) for pid in pids)
         parent.kill()
-    eventually_blocking(lambda: not any(is_alive(pid) for pid in pids), SOON)
+    eventually_blocking(lambda: not any(is_alive(pid) for pid in pids), PATIENCE)
 
 
 async def test_a_large_body_and_a_large_result_go_both_ways() -> None:
@@ -389,8 +388,8 @@ async def test_a_child_whose_socket_somebody_else_holds_is_found_dead(tmp_path: 
         fork = int((tmp_path / "fork-1").read_text())
         try:
             os.kill(child, signal.SIGKILL)
-            await eventually(lambda: pumps_of(app)[0].counters.dead == 1, SOON)
-            await eventually(lambda: len(pool(app).pids) == 1 and child not in pool(app).pids, SOON)
+            await eventually(lambda: pumps_of(app)[0].counters.dead == 1, PATIENCE)
+            await eventually(lambda: len(pool(app).pids) == 1 and child not in pool(app).pids, PATIENCE)
         finally:
             try:
                 os.kill(fork, signal.SIGKILL)

@@ -36,11 +36,10 @@ from streamfw import (
 from streamfw.engine.runtime.working import workers as worker_pool
 from streamfw.errors import NotRunning
 from streamfw.memory.broker import MemoryBroker
-from tests.helpers import eventually, eventually_blocking, pumps_of
+from tests.helpers import PATIENCE, eventually, eventually_blocking, pumps_of
 from tests.unit.rig import FakeSource, prepared, pumping, quick
 
 ROOT = Path(__file__).parents[5]
-SOON = 20.0  # seconds: the most that a test waits for what happens at once
 
 
 class Order(msgspec.Struct):
@@ -228,7 +227,7 @@ async def test_a_function_that_returned_a_coroutine_has_failed() -> None:
 
 
 async def test_eight_workers_run_at_the_same_time() -> None:
-    together = threading.Barrier(8, timeout=SOON)
+    together = threading.Barrier(8, timeout=PATIENCE)
     done: list[int] = []
 
     @subscriber("orders", workers=8, attempts=1)
@@ -239,14 +238,14 @@ async def test_eight_workers_run_at_the_same_time() -> None:
     async with App(handle).running() as app:
         for number in range(32):
             await app.publish("orders", Order(number))
-        await eventually(lambda: len(done) == 32, SOON)
+        await eventually(lambda: len(done) == 32, PATIENCE)
         assert pumps_of(app)[0].counters.dead == 0
 
 
 async def test_the_app_has_so_many_threads_and_no_more() -> None:
     lock = threading.Lock()
     running, most, done = [0], [0], [0]
-    together = threading.Barrier(3, timeout=SOON)
+    together = threading.Barrier(3, timeout=PATIENCE)
 
     def count(order: Order) -> None:
         with lock:
@@ -268,7 +267,7 @@ async def test_the_app_has_so_many_threads_and_no_more() -> None:
     async with App(one, other, threads=3).running() as app:
         for number in range(12):
             await app.publish("a" if number % 2 else "b", Order(number))
-        await eventually(lambda: done[0] == 12, SOON)
+        await eventually(lambda: done[0] == 12, PATIENCE)
     assert most == [3]
 
 
@@ -285,7 +284,7 @@ async def test_it_publishes_and_asks_by_a_publisher_that_blocks() -> None:
         answers: list[Order] = []
         asking = threading.Thread(target=lambda: answers.append(receipts.request(Order(7), Order)))
         asking.start()  # from a thread of its own, too
-        asking.join(SOON)
+        asking.join(PATIENCE)
         seen.append(("answered", answers))
 
     @subscriber("receipts")
@@ -295,7 +294,7 @@ async def test_it_publishes_and_asks_by_a_publisher_that_blocks() -> None:
 
     async with App(handle, receive).running() as app:
         await app.publish("orders", Order(1))
-        await eventually(lambda: any(one[0] == "answered" for one in seen), SOON)
+        await eventually(lambda: any(one[0] == "answered" for one in seen), PATIENCE)
     assert ("answered", [Order(14)]) in seen
     (identity,) = [one[1] for one in seen if one[0] == "published"]
     assert ("received", 1, identity, "k") in seen
@@ -326,7 +325,7 @@ async def test_a_timeout_counts_when_the_thread_has_ended(caplog: pytest.LogCapt
     @subscriber("orders", timeout=0.05, attempts=1)
     def handle(order: Order) -> None:
         runs.set()
-        assert go.wait(SOON)  # and returns well: too late
+        assert go.wait(PATIENCE)  # and returns well: too late
 
     async with App(handle).running() as app:
         await app.publish("orders", Order(1), message_id="m1")
@@ -347,7 +346,7 @@ async def test_waiting_for_a_thread_is_not_the_handlers_time() -> None:
     @subscriber("slow")
     def slow(order: Order) -> None:
         first.set()
-        assert go.wait(SOON)
+        assert go.wait(PATIENCE)
 
     @subscriber("quick", timeout=2, attempts=1)
     def handle(order: Order) -> None:
@@ -355,7 +354,7 @@ async def test_waiting_for_a_thread_is_not_the_handlers_time() -> None:
 
     @subscriber("clock", timeout=2, attempts=1)
     async def clock(order: Order) -> None:
-        await asyncio.sleep(SOON)
+        await asyncio.sleep(PATIENCE)
 
     async with App(slow, handle, clock, threads=1).running() as app:
         await app.publish("slow", Order(1))
@@ -380,7 +379,7 @@ async def test_a_drain_waits_for_a_thread_and_settles_what_it_did(
     @subscriber("orders", workers=2)
     def handle(order: Order) -> None:
         runs.set()
-        assert go.wait(SOON)
+        assert go.wait(PATIENCE)
         handled.append(order.id)
 
     broker = MemoryBroker("memory://")
@@ -416,7 +415,7 @@ async def test_a_drain_calls_off_what_no_thread_has_begun() -> None:
     @subscriber("slow")
     def slow(order: Order) -> None:
         runs.set()
-        assert go.wait(SOON)
+        assert go.wait(PATIENCE)
 
     broker = MemoryBroker("memory://")
     app = App(handle, slow, brokers={"default": broker}, drain_timeout=0.05, threads=2)
@@ -443,7 +442,7 @@ async def test_a_drain_that_may_leave_threads_keeps_their_deliveries(monkeypatch
 
     def handle(order: Order) -> None:
         if order.id == 0:
-            assert go.wait(SOON)
+            assert go.wait(PATIENCE)
 
     app, source = App(), FakeSource(prepared(4))
     async with pumping(_offloaded(app, handle), source, workers=2) as rig:
@@ -500,9 +499,9 @@ def test_run_ends_the_process_with_what_runs_in_threads(tmp_path: Path) -> None:
     pipe = subprocess.PIPE
     with subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=pipe, stderr=pipe, text=True) as process:
         try:
-            eventually_blocking((tmp_path / "runs").exists, SOON)
+            eventually_blocking((tmp_path / "runs").exists, PATIENCE)
             process.send_signal(signal.SIGTERM)
-            out, log = process.communicate(timeout=SOON)
+            out, log = process.communicate(timeout=PATIENCE)
         finally:
             process.kill()
     assert process.returncode == 1, log
