@@ -3,7 +3,7 @@
 
 PY := .venv/bin/python
 # These numbers suit two cores: workers wait much of their time, most of all in the matrix. They share the servers.
-WORKERS ?= $(if $(filter matrix,$@),10,6)
+WORKERS ?= $(if $(filter matrix,$@),10,$(if $(filter test,$@),4,6))
 # Tests start hundreds of interpreters, and each would compile all sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -46,7 +46,9 @@ $(foreach server,$(SERVERS),$(eval NEEDS_$(server) := .venv/.$(server)-server))
 NEEDS_mixed := $(SERVERS:%=.venv/.%-server) .venv/.lint .venv/.tools
 NEEDS := .venv/.test $(NEEDS_$(or $(BROKER),mixed))
 
-PYTEST = -m pytest -n $(WORKERS) --dist loadgroup $(if $(BROKER),--broker='$(BROKER)')
+# `make test` has no group that must stay in one worker, and `loadgroup` costs more per case.
+DIST = $(if $(filter test,$@),worksteal,loadgroup)
+PYTEST = -m pytest -n $(WORKERS) --dist $(DIST) $(if $(BROKER),--broker='$(BROKER)')
 TEST_ALL := --command=test --command=test-rest
 
 test: .venv/.test

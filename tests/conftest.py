@@ -153,9 +153,18 @@ def migrated() -> None:
 
 
 @pytest.fixture
+def unmigrated() -> None:
+    """Cancels `migrated`, for one test of a module."""
+
+
+def _wants_tables(request: pytest.FixtureRequest) -> bool:
+    return "migrated" in request.fixturenames and "unmigrated" not in request.fixturenames
+
+
+@pytest.fixture
 def database(databases: services.Databases, request: pytest.FixtureRequest) -> Iterator[services.Postgres]:
     """A new empty database on the newest Postgres, dropped at the end of the test."""
-    made = databases.create(migrated="migrated" in request.fixturenames)
+    made = databases.create(migrated=_wants_tables(request))
     yield made
     databases.drop(made)
 
@@ -163,7 +172,7 @@ def database(databases: services.Databases, request: pytest.FixtureRequest) -> I
 @pytest.fixture
 def database15(databases15: services.Databases, request: pytest.FixtureRequest) -> Iterator[services.Postgres]:
     """A new empty database on Postgres 15, dropped at the end of the test."""
-    made = databases15.create(migrated="migrated" in request.fixturenames)
+    made = databases15.create(migrated=_wants_tables(request))
     yield made
     databases15.drop(made)
 

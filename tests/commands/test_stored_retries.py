@@ -13,6 +13,8 @@ from streamfw_postgres import PostgresBroker
 from streamfw_sqlite import SqliteBroker
 from tests.helpers import eventually
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 JOBS = QueueTable("job", id="id", name="q", key="k", payload="body", due="due", attempts="tries", leased_until="lease")
 COLUMNS = {
     "sqlite": "id integer primary key, k text, body blob, due real, lease real",

@@ -86,6 +86,7 @@ async def earlier(sql, statement, *values):
         ("db", "default", "done", Batch(5)),
     ],
 )
+@pytest.mark.usefixtures("migrated")
 async def test_a_connection_that_breaks_before_the_commit_leaves_no_mark(database, sql, source, marks, mode, batch):
     await sql.execute("create table effect (n int)")
     ends = []
@@ -159,6 +160,7 @@ async def test_a_missing_migration_ends_the_start(database):
             await feed(reader(PostgresBroker(database.dsn, auto_migrate=False), []))
 
 
+@pytest.mark.usefixtures("migrated")
 async def test_each_mark_has_the_keep_of_its_inbox(database, sql, monkeypatch):
     monkeypatch.setattr(inbox_module, "_PRUNE", 0.02)
 
@@ -181,6 +183,7 @@ async def test_each_mark_has_the_keep_of_its_inbox(database, sql, monkeypatch):
 
 
 @modes
+@pytest.mark.usefixtures("migrated")
 async def test_an_outage_shows_in_health_and_not_all_over_the_log(database, mode, monkeypatch, caplog):
     monkeypatch.setattr(inbox_module, "_PRUNE", 0.02)
     monkeypatch.setattr("streamfw.inbox.state.InboxState.retry_after", 0.02)
@@ -234,6 +237,7 @@ async def test_records_of_one_position_and_their_copies(store):
         assert await marks.add("c", [record(b"c", 3, Message)])
 
 
+@pytest.mark.usefixtures("migrated")
 async def test_an_earlier_mark_does_not_count_for_a_later_record(database):
     async with kit(database) as opened:
         marks, now = opened.connection.marks(), time.time()

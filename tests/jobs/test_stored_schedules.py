@@ -14,6 +14,8 @@ from streamfw.memory.broker import MemoryBroker
 from streamfw_postgres import PostgresBroker
 from tests.helpers import blocks_a_session, eventually
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 DAY = 86400
 
 

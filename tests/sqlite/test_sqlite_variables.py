@@ -38,6 +38,7 @@ def test_literals_mean_what_their_values_do():
             assert connection.execute(*within_limit(connection, sql, [-1, *values])).fetchall() == wanted
 
 
+@pytest.mark.slow
 async def test_an_ordered_subscriber_with_many_workers(file):
     together = asyncio.Barrier(MANY)
 

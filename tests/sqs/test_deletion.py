@@ -9,7 +9,7 @@ from streamfw.features.sqs.contracts import Definition
 from streamfw.message import Outgoing
 from streamfw_postgres import Log, PostgresBroker
 
-pytestmark = [pytest.mark.slow, pytest.mark.postgres]
+pytestmark = [pytest.mark.slow, pytest.mark.postgres, pytest.mark.usefixtures("migrated")]
 
 
 def message(body):

@@ -11,6 +11,8 @@ from streamfw.features.sqs.redrive import Movers
 from streamfw_postgres import PostgresBroker
 from tests.helpers import eventually
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 LARGE = "x" * 200_000
 
 

@@ -8,6 +8,8 @@ from streamfw.features.sqs import managing, receiving, sending, shapes
 from streamfw.features.sqs.queues import Call, Options, Queues
 from streamfw_postgres import PostgresBroker
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 
 @pytest.mark.postgres
 async def test_concurrent_requests_share_statements(database):

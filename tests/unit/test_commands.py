@@ -12,7 +12,8 @@ import pytest
 import yaml
 
 from streamfw.testing.conformance import PromiseConformance
-from tests.selection import BROKERS
+from tests import quick
+from tests.selection import BROKERS, COMMANDS
 
 ROOT = Path(__file__).parents[2]
 ENVIRON = {
@@ -38,6 +39,18 @@ def test_repeated(form): ...
 @mark.repetition
 @mark.parametrize("form", [1, 2])
 def test_only_repeated(form): ...
+"""
+LISTING = """
+import sys
+import pytest
+
+class Listing:
+    def pytest_collection_finish(self, session):
+        from tests.selection import command_of
+        for item in session.items:
+            print(command_of(item), item.nodeid)
+
+sys.exit(pytest.main([*sys.argv[1:], "-q"], plugins=[Listing()]))
 """
 USERS = """
 import pytest
@@ -73,23 +86,48 @@ def collected(*arguments):
     return {line for line in done.stdout.splitlines() if "::" in line}
 
 
+def arguments_of(target):
+    recipes = run("make", "--dry-run", target).stdout.splitlines()
+    (recipe,) = [line for line in recipes if "-m pytest" in line]
+    return shlex.split(recipe)[1:]
+
+
 @cache
-def cases_of(target):
-    recipe = run("make", "--dry-run", target).stdout.splitlines()[-1]
-    return collected(*shlex.split(recipe)[1:])
+def commands_and_cases():
+    """Collect all tests. That is costly, so it happens once."""
+    lines = collected("-c", LISTING, "tests")
+    return [line.split(" ", 1) for line in lines]
+
+
+def cases_of(*commands):
+    return {case for command, case in commands_and_cases() if command in commands}
+
+
+@pytest.mark.parametrize(
+    ("target", "commands"),
+    [*zip(COMMANDS, COMMANDS, strict=True), ("test-all", "test test-rest"), ("django", "test test-rest")],
+)
+def test_a_target_runs_its_commands(target, commands):
+    assert re.findall(r"--command=(\S+)", " ".join(arguments_of(target))) == commands.split()
+
+
+def test_the_paths_of_make_test_exist():
+    assert [path for path in quick.PATHS if not path.exists()] == []
 
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("commands")
 @pytest.mark.timeout(1200)
 class TestTargets:
-    def test_each_case_belongs_to_one_command(self):
-        chosen = [*cases_of("test-all"), *cases_of("matrix"), *cases_of("browser")]
-        assert set(chosen) == collected("-m", "pytest", "tests")
-        assert len(set(chosen)) == len(chosen)
+    def test_make_test_finds_all_its_cases_without_collecting_the_others(self):
+        assert collected(*arguments_of("test")) == cases_of("test")
+
+    def test_each_path_of_make_test_has_a_case(self):
+        files = {ROOT / case.partition("::")[0] for case in cases_of("test")}
+        assert files | {folder for file in files for folder in file.parents} >= quick.PATHS
 
     def test_every_promise_runs_on_every_broker_outside_the_matrix(self):
-        found = set(re.findall(r"TestPromises::(\w+)\[(\S+)\]", "\n".join(cases_of("test-all"))))
+        found = set(re.findall(r"TestPromises::(\w+)\[(\S+)\]", "\n".join(cases_of("test", "test-rest"))))
         for promise in [name for name in dir(PromiseConformance) if name.startswith("test_")]:
             cells = " ".join(cell for name, cell in found if name == promise)
             for broker in ("sqlite", "postgres", "mysql", "kafka", "rabbit", "redis", "nats"):

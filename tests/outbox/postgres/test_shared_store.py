@@ -18,6 +18,8 @@ from streamfw_postgres import PostgresBroker, Queue
 from tests.helpers import eventually
 from tests.outbox.postgres.kit import Target, app_of, empty, store
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 SORTED = """select count(*) = 0 from streamfw.message m join streamfw.consumer c on c.id = m.consumer
   where c.queue = 'outbox.default' and c.grp = $1"""
 

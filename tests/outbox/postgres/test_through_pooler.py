@@ -15,7 +15,7 @@ from tests.outbox.postgres.kit import Target, empty
 from tests.outbox.postgres.test_commit_wakes import asleep, eventually
 from tests.services.pgbouncer import pgbouncer
 
-pytestmark = pytest.mark.pgbouncer
+pytestmark = [pytest.mark.pgbouncer, pytest.mark.usefixtures("migrated")]
 
 LEFT = """select array(select name from pg_settings where source = 'session'
     and name not in ('application_name', 'client_encoding', 'transaction_isolation')  -- each begin resets that

@@ -11,6 +11,8 @@ from streamfw_postgres import PostgresBroker, Transaction
 from tests.helpers import eventually, pumps_of
 from tests.services.postgres import Postgres
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 AT_ONCE = Backoff(first=0.01, factor=1, max=0.01)
 
 

@@ -23,6 +23,8 @@ from tests.postgres.postgres_kit import BIG, Kit, ack, bodies, fetch, kit, settl
 from tests.services.postgres import OwnPostgres, Postgres
 from tests.services.proxy import Proxy
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 
 async def _again(source: Any, call: Callable[[], Awaitable[Any]]) -> Any:
     """As the runtime does: reopen after a transient error, and call again."""
@@ -199,6 +201,7 @@ async def test_no_such_database(database: Postgres) -> None:
     assert "no such database" in said and database.password not in said
 
 
+@pytest.mark.usefixtures("unmigrated")
 async def test_no_tables(database: Postgres) -> None:
     assert "streamfw postgres migrate" in await _refusal(database.dsn)
 
@@ -321,6 +324,7 @@ async def test_an_embedded_server_names_the_systems_that_it_needs(monkeypatch: p
             pass
 
 
+@pytest.mark.usefixtures("unmigrated")
 async def test_an_odd_schema_name_works(database: Postgres) -> None:
     async with kit(database, schema="sch\"ema; drop 'x'") as on:
         source = await on.open("q", dead_letter="d")

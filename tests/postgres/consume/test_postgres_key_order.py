@@ -17,6 +17,8 @@ from tests.postgres.postgres_kit import ack, bodies, fetch, kit, outgoing
 
 from .test_postgres_fair import FORMS, handled, publish
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 FAIR = Queue("q", fair=True)
 
 
@@ -247,6 +249,7 @@ async def test_more_retries_than_the_process_holds_stop_no_other_key(database, k
         await eventually(lambda: on.sql.fetchval("select count(*) = $1 from streamfw.message", total))
 
 
+@pytest.mark.usefixtures("unmigrated")
 async def test_rows_and_rights_of_version_5_survive_the_migration(database, late):
     await migrations.apply(late, "streamfw", migrations.Part("queues", QUEUES.migrations[:5]), 1)
     await late.execute(

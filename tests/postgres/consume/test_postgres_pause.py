@@ -10,6 +10,8 @@ from tests.helpers import BEFORE_TIMERS, eventually
 from tests.postgres.postgres_kit import ack, bodies, fetch, kit
 from tests.services.postgres import Postgres
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 
 @pytest.mark.parametrize("form", ["lease", "rowlock"])
 async def test_a_paused_group_gets_nothing_until_it_is_resumed(database: Postgres, form: str) -> None:

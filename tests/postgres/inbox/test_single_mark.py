@@ -10,6 +10,8 @@ from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.store.scripts import literal, run_script
 from tests.postgres.postgres_kit import kit
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 
 @pytest.fixture
 async def store(database):

@@ -14,6 +14,8 @@ from streamfw_postgres.queue import Form
 from tests.helpers import PATIENCE, eventually
 from tests.services.postgres import Postgres
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 AT_ONCE = Backoff(first=0.01, factor=1, jitter=False)
 
 

@@ -25,6 +25,8 @@ from tests.postgres.postgres_kit import Kit, ack, bodies, fetch, kit, settle
 from tests.services.postgres import OwnPostgres, Postgres
 from tests.services.proxy import Proxy
 
+pytestmark = pytest.mark.usefixtures("migrated")
+
 Form = Literal["lease", "rowlock"]
 forms = pytest.mark.parametrize("form", ["lease", "rowlock"])
 AT_ONCE = Backoff(first=0.01, factor=1, max=0.01)

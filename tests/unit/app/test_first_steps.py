@@ -131,6 +131,7 @@ make_broker("brokers.default", "{scheme}://host")
         ("nats", "nats", "nats"),
     ],
 )
+@pytest.mark.slow
 def test_a_missing_client_names_its_extra(scheme: str, client: str, extra: str) -> None:
     code = WITHOUT_CLIENT.format(scheme=scheme, client=client, extra=extra)
     run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)

@@ -38,6 +38,7 @@ def pairs(messages: list[Message], numbers: list[int]) -> list[DeadLetter]:
     return [DeadLetter(f"{one.key}={number}") for one, number in zip(messages, numbers, strict=True)]
 
 
+@pytest.mark.slow
 async def test_threads_and_children_get_both():
     app = App(blocking, pairs, broker="memory://", processes=1)
     async with app.running():

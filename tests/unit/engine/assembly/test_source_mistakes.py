@@ -68,6 +68,7 @@ def test_no_value_of_a_source_object_breaks_the_build(broker: Broker, source: ms
 
 
 @pytest.mark.parametrize("field", Exchange.__struct_fields__)
+@pytest.mark.slow
 def test_no_value_of_an_exchange_breaks_the_build(field: str) -> None:
     exchanges = [msgspec.structs.replace(EVENTS, **{field: value}) for value in ODD]
     given = [built(RABBIT, RabbitQueue("q", exchange=one, bind="k")) for one in exchanges]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -52,6 +53,7 @@ pairs = st.lists(st.tuples(names, st.none() | st.binary(max_size=400)), max_size
 
 
 @given(pairs, st.integers(1, 20_000), st.text(max_size=1500))
+@pytest.mark.slow
 def test_it_becomes_lighter_until_there_is_nothing_left(
     own: list[tuple[str, bytes | None]], over: int, key: str
 ) -> None:

@@ -198,6 +198,7 @@ def leave_a_mark(path: str) -> None:
         file.write("x")
 
 
+@pytest.mark.slow
 async def test_a_child_process_gets_no_lost_message_and_stays_free(tmp_path):
     shop = Shop(tmp_path)
 
