@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from importlib.resources import files
 from typing import Final
 
@@ -17,13 +18,12 @@ from streamfw.brokerkit.sql.migrations import Migrations
 from streamfw.brokerkit.sql.own_layout import OwnLayout
 from streamfw.brokerkit.sql.unique_windows import SqlWindows
 from streamfw.contracts.store.processes import StoredReport
-from streamfw.contracts.store.sql import SqlStore
-from streamfw.contracts.supervisor import within
-from streamfw.errors import BrokerUnavailable, PublishError, Rejected
+from streamfw.contracts.store.sql import SqlStore, in_thread
+from streamfw.errors import PublishError, Rejected
 from streamfw.message import Outgoing
 
 from .database import SqliteDatabase
-from .late_reports import LateReports
+from .report_files import ReportFiles
 from .own_tables import subscribers_layout
 from .private import AIOSQLITE
 from .settings import Settings
@@ -32,7 +32,6 @@ from .transaction import HandlerConnection
 __all__ = ["MIGRATIONS", "POLL", "SqliteConnection", "migrate", "missing_steps"]
 
 POLL: Final = OWN_POLL  # seconds between two looks for expired leases; commits and due times wake a subscriber earlier
-_LOCKED: Final = 0.5  # seconds that the report of a process waits for the write lock
 MIGRATIONS: Final = Migrations(files("streamfw_sqlite") / "migrations")
 _EXISTING: Final = "select name from sqlite_master where name glob 'streamfw_*'" + "".join(
     f"\nunion all select '{table}.' || name from pragma_table_info('{table}')" for table in MIGRATIONS.extended
@@ -63,7 +62,7 @@ class SqliteConnection(SqlStore, SqlWindows, SqlBroadcasts):
     def __init__(self, settings: Settings, inserts: Inserts, decoders: Mapping[tuple[str, str], RowBodies]) -> None:
         super().__init__(SqliteDatabase(settings, self._changed), inserts, settings.lease, POLL, settings.max_body)
         self._settings, self._decoders = settings, decoders
-        self._late_reports = LateReports(settings.path)
+        self._reports = ReportFiles(settings.path)
 
     def _changed(self) -> None:
         self.lookout.soon()
@@ -89,21 +88,18 @@ class SqliteConnection(SqlStore, SqlWindows, SqlBroadcasts):
         return await super().publish(messages)
 
     async def processes(self) -> Sequence[StoredReport]:
-        """See `ProcessStore.processes`."""
-        late = self._late_reports.read()  # first, because a file is removed after its row was written
-        latest = {stored.process: stored for stored in (*await super().processes(), *late)}
+        """See `ProcessStore.processes`. A process of 0.8 has a row instead. While the database is locked, that process
+        overrides its row with a file, which is empty if the process has ended."""
+        in_files = await in_thread(self._reports.read)
+        latest = {stored.process: stored for stored in (*await super().processes(), *in_files)}
         return [stored for stored in latest.values() if stored.report]
 
     async def note_process(self, process: str, report: bytes | None) -> None:
         """See `ProcessStore.note_process`."""
-        try:
-            await within(_LOCKED, super().note_process(process, report))
-        except BrokerUnavailable:
-            self._late_reports.write(process, report or b"")
-            return
-        self._late_reports.remove(process)
         if report is None:
-            self._late_reports.remove_forgotten()
+            await in_thread(partial(self._reports.remove, process))
+        else:
+            await in_thread(partial(self._reports.write, process, report))
 
     def supplies(self, kind: type, pool: bool = False) -> bool:
         """See `SqlStore.supplies`."""

@@ -8,7 +8,7 @@ import signal
 import sqlite3
 import sys
 import zlib
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack, closing, suppress
 from types import SimpleNamespace
 
 import pytest
@@ -247,7 +247,33 @@ async def test_reports_go_on_during_a_long_transaction_of_sqlite(url, tmp_path):
             await asyncio.to_thread(other.execute, "begin immediate")
             locked_at = app.snapshot().uptime
             await until_listed(app, lambda listed: listed[0].report.activity.uptime > locked_at)
-        await eventually(lambda: not list(tmp_path.glob("q.db-process-*")))
+    assert not list(tmp_path.glob("q.db-process-*"))
+
+
+async def test_a_transaction_of_sqlite_may_write_after_it_has_read_beside_an_idle_worker(url, tmp_path):
+    async with shop(url).running() as app:
+        await until_listed(app, is_in("idle"))
+        with closing(sqlite3.connect(tmp_path / "q.db", isolation_level=None)) as script:
+            script.executescript("create table total (n); begin; select * from total")
+            read_at = app.snapshot().uptime
+            await until_listed(app, lambda listed: listed[0].report.activity.uptime > read_at)
+
+            def has_written():
+                with suppress(sqlite3.OperationalError):  # an empty claim has the lock for a moment
+                    return script.execute("insert into total values (1)").rowcount
+
+            await eventually(has_written)
+
+
+async def test_a_file_that_cannot_be_written_is_named_once(url, tmp_path, caplog):
+    async with shop(url).running() as app:
+        (obstacle := tmp_path / f"q.db-process-{app.snapshot().run_id}").unlink(missing_ok=True)
+        obstacle.mkdir()
+        await eventually(lambda: "cannot list this process" in caplog.text)
+        assert app.health().ok
+        obstacle.rmdir()
+        await until_listed(app)
+    assert caplog.text.count("create files beside its database") == 1
 
 
 @pytest.mark.slow

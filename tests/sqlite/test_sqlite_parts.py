@@ -17,7 +17,7 @@ from streamfw.outcome import ACK
 from streamfw_sqlite.broker import migrate
 from streamfw_sqlite.columns import DeclaredColumn, column_facts
 from streamfw_sqlite.errors import failure, translated
-from streamfw_sqlite.late_reports import LateReports
+from streamfw_sqlite.report_files import ReportFiles
 from streamfw_sqlite.transaction import Turns
 from streamfw_sqlite.worker import Worker
 from tests.helpers import PATIENCE
@@ -147,9 +147,9 @@ def test_a_time_is_stored_as_its_orm_or_index_needs_it(declaration, index, given
     assert column(declaration, index).taken(given) == stored
 
 
-def test_late_reports_are_as_private_as_their_database_and_are_removed_when_old(file):
+def test_reports_are_as_private_as_their_database_and_are_removed_when_old(file):
     file.path.touch(0o600)
-    reports = LateReports(str(file.path))
+    reports = ReportFiles(str(file.path))
     for letter in "abcd":
         reports.write(letter * 16, letter.encode())
     paths = sorted(file.path.parent.glob("*-process-*"))
@@ -157,7 +157,7 @@ def test_late_reports_are_as_private_as_their_database_and_are_removed_when_old(
     for old in paths[:2]:
         os.utime(old, (1, 1))
     paths[2].rename(f"{paths[2]}.new")
-    reports.remove_forgotten()
+    reports.remove("e" * 16)
     assert [one.process for one in reports.read()] == ["d" * 16]
     assert paths[3].read_bytes() == b"d"
 
