@@ -213,6 +213,7 @@ def _asked_by(options: Options, message: Message, said: BaseException, is_at_fau
     cause = said.__cause__ if isinstance(said, Unavailable) else said
     if isinstance(cause, CodecUnavailable):  # no failure of the message, so no rule applies
         outage = BrokerUnavailable(f"the codec is unavailable: {error_text(cause)}")
+        outage.__cause__ = cause
         return Ending(message, NotBegun(outage), error=said)
     rule, judged = rule_for(options, said)
     if rule is not None:

@@ -21,13 +21,14 @@ from typing import cast
 from streamfw.broker import Connection
 from streamfw.contracts.slot import SLOT
 from streamfw.engine.runtime.connecting.reachability import Reachability
+from streamfw.engine.runtime.state.blockages import Blockages
 from streamfw.errors import OutcomeUnknown, PublishError, Rejected, Unavailable
 from streamfw.message import TOMBSTONE, Headers, HeaderValues, Outgoing
 from streamfw.unit_of_work import CURRENT_UNIT
 from streamfw.vocabulary.middleware import NextPublish, PublishMiddleware, compose_publish
 
 from .destination import Destination
-from .targets import Target, Targets
+from .targets import AwaitedConnection, Target, Targets
 from .unheard import judged, judged_all
 
 __all__ = ["Transmitter", "send"]
@@ -73,6 +74,7 @@ class Transmitter:
         self._may_be_away = destination.may_be_away
         self._targets = targets
         self._reachability = reachability
+        self._blockages = Blockages()
         self._check = check
         self._timed = timed
         self._waiting = self._waiting_bytes = 0
@@ -98,18 +100,21 @@ class Transmitter:
     async def _send(self, message: Outgoing) -> None:
         began = time.monotonic() if self._timed else None
         size = 0
+        refusals_before = self._blockages.refusals
         self._waiting += 1
         try:
             if self._waiting > FEW:
                 size = len(message.body) if type(message.body) is bytes else 0
                 self._waiting_bytes += size
                 self._refuse_if_congested(message)
-            answers = await self._admit(message).publish((message,))
+            target = self._admit(message)
+            answers = await target.publish((message,))
             if answers and answers[0] is not None and judged(message, answers[0]) is not None:
                 raise answers[0]
         except Exception as error:
             self.refused += 1
             self._reachability.publish_failed(error)
+            self._blockages.note_error(error)
             self._note_unanswered(message, began)
             raise
         except asyncio.CancelledError:
@@ -119,8 +124,15 @@ class Transmitter:
             self._waiting -= 1
             self._waiting_bytes -= size
         self.published += 1
+        if self._blockages:
+            self._note_accepted(message, target, refusals_before)
         if self._reachability.refusal is not None and message.using is None:
             self._reachability.publish_worked()
+
+    def _note_accepted(self, message: Outgoing, target: Target, refusals_before: int) -> None:
+        """A message that waits in an outbox, or for its delay, does not show that its queue has room."""
+        if isinstance(target, Connection | AwaitedConnection) and not message.delay:
+            self._blockages.note_success(message.name, refusals_before)
 
     def _refuse_if_congested(self, message: Outgoing) -> None:
         if self._waiting > WAITING or self._waiting_bytes > WAITING_BYTES:
@@ -157,12 +169,16 @@ class Transmitter:
             return await self._send_each(messages)
         # A large call is slow on any broker, so its duration does not show that the broker is in trouble.
         began = time.monotonic() if self._timed and len(messages) <= FEW else None
+        refusals_before = self._blockages.refusals
         try:
-            answers = await self._targets.target_of(messages[0]).publish(messages) or [None] * len(messages)
+            target = self._targets.target_of(messages[0])
+            answers = await target.publish(messages) or [None] * len(messages)
         finally:
             self._note_unanswered(messages[0], began)
         answers = judged_all(messages, answers)
         self.count(answers)
+        if self._blockages and None in answers:
+            self._note_accepted(messages[0], target, refusals_before)
         return answers
 
     async def _send_each(self, messages: list[Outgoing]) -> list[PublishError | None]:
@@ -191,6 +207,7 @@ class Transmitter:
         self.refused += len(failed)
         for error in failed:
             self._reachability.publish_failed(error)
+            self._blockages.note_error(error)
         if not failed and self._reachability.refusal is not None:
             self._reachability.publish_worked()
 
@@ -205,6 +222,7 @@ class Transmitter:
             return
         why = f"broker {self._broker!r} has not accepted the message within the handler's timeout"
         unanswered = OutcomeUnknown(why, name=message.name, message_id=message.message_id)
+        self._blockages.note_error(unanswered)
         slot.blame(unanswered)
         self._reachability.publish_failed(unanswered)
 

@@ -6,10 +6,11 @@ from contextlib import AsyncExitStack
 import pytest
 
 from streamfw import App, Backoff, Message, subscriber
+from streamfw.codec import JsonCodec
 from streamfw.engine.runtime.calling.transaction import InTransaction
 from streamfw.engine.runtime.fetching import fetcher, stranded
 from streamfw.engine.runtime.state import refusals
-from streamfw.errors import Blocked, BrokerUnavailable
+from streamfw.errors import Blocked, BrokerUnavailable, CodecUnavailable
 from streamfw_rabbit import RabbitQueue
 from tests.helpers import eventually, pumps_of
 
@@ -128,6 +129,75 @@ async def test_another_publish_does_not_hide_a_full_queue(rabbit, monkeypatch):
         await eventually(lambda: "20 messages cannot finish" in state_of(app).reason)
         await app.publish("mails", 1)
         assert (state_of(app).state, app.health().ok, app.health().is_alive) == ("blocked", False, True)
+
+        await app.resume(pack)
+        await eventually(lambda: app.snapshot().subscribers[1].counters["acked"])
+        await app.publish("parcels", 0)
+        assert (state_of(app).state, app.health().ok) == ("retrying", True)
+
+
+@cells("memory-none sqlite_lease-key", among=[f"{form}-{order}" for form in _BROKERS for order in ("none", "key")])
+@pytest.mark.parametrize("method", ["publish", "publish_many"])
+async def test_only_a_later_publish_to_that_name_restores_health(make, site, method, monkeypatch):
+    monkeypatch.setattr(refusals, "LASTS", 0.1)
+    confirms = asyncio.Event()
+
+    async def ship(order: int) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(app.publish("parcels", b"refused"))
+
+    async def answer(messages):
+        name = messages[0].name
+        if name not in ("parcels", "mails"):
+            return await publish(messages)
+        if messages[0].body == b"refused":
+            return [Blocked("full", name=name)]
+        await confirms.wait()
+        return [None]
+
+    async with make(ship, backoff=Backoff(first=600, max=600)).running() as app:
+        publish = app.connection().publish
+        monkeypatch.setattr(app.connection(), "publish", answer)
+        send = getattr(app, method)
+        earlier = asyncio.create_task(send("parcels", [1]))
+        await app.publish(site.name, 1, key="a")
+        await eventually(lambda: not state_of(app).ok and "full" in state_of(app).reason)
+        confirms.set()
+        await earlier
+        await send("mails", [1])
+        assert not app.health().ok
+        await send("parcels", [1])
+        assert app.health().ok
+
+
+class LacksOneSchema(JsonCodec):
+    def decoder(self, kind):
+        def decode(body):
+            if body == b"-1":
+                raise CodecUnavailable("the registry lacks this schema")
+            return int(body)
+
+        return decode
+
+
+@pytest.mark.slow
+@cells("sqlite_lease-none postgres_lease-key", among=_QUEUES)
+@pytest.mark.parametrize("transactional", [False, True])
+async def test_a_message_without_its_codec_keeps_no_others_out(make, site, transactional, monkeypatch, caplog):
+    monkeypatch.setattr(stranded, "PATIENCE", 0)
+    monkeypatch.setattr(stranded, "REST", 0.1)
+    monkeypatch.setattr(fetcher, "TICK", 0.05)
+    handled = []
+
+    async def ship(order: int) -> None:
+        handled.append(order)
+
+    async with make(ship, codec=LacksOneSchema(), transactional=transactional, workers=4).running() as app:
+        await app.publish(site.name, -1, key="a")
+        await eventually(lambda: pumps_of(app)[0].counters.released >= 2)
+        await app.publish_many(site.name, range(20), key_of=str)
+        await eventually(lambda: len(handled) == 20)
+    assert "no handler could begin" not in caplog.text
 
 
 @pytest.mark.slow

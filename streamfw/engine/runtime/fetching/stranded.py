@@ -21,6 +21,7 @@ from streamfw.engine.runtime.flow import Flow
 from streamfw.engine.runtime.state.life import Life
 from streamfw.engine.runtime.state.plan import Plan
 from streamfw.engine.runtime.state.troubles import OPENING
+from streamfw.errors import CodecUnavailable
 from streamfw.observe.logs import SubscriberLog
 
 __all__ = ["Stranded"]
@@ -56,7 +57,7 @@ class Stranded:
         """Call it about once per second while the pump has messages."""
         if not self._is_on_database or self._life.stopping:
             return
-        if self._has_begun():
+        if self._has_begun() or self._waits_for_codec():
             self._since = math.inf
             self._end_probing()
         elif OPENING in self._flow.troubles and self._flow.counters.released != self._released and self._room.in_flight:
@@ -74,6 +75,11 @@ class Stranded:
         if self._ended != before:
             return True
         return any(slot.busy and self._since < slot.started < math.inf for slot in self._flow.worker_pool.slots)
+
+    def _waits_for_codec(self) -> bool:
+        """A codec may lack the schema of only one message. As the probe, that message would keep all others out."""
+        trouble = self._flow.troubles.get(OPENING)
+        return trouble is not None and isinstance(trouble.__cause__, CodecUnavailable)
 
     def _rest(self) -> None:
         if not self._room.is_probing:

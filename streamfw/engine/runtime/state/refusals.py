@@ -18,6 +18,8 @@ from streamfw.outcome.deciding import is_broker_trouble
 from streamfw.util.printable import one_line
 from streamfw.util.quantities import age, counted
 
+from .blockages import Blockage, blockages_of
+
 __all__ = ["Refusals"]
 
 LASTS = 5.0  # seconds since its first refusal until a message counts as blocked
@@ -33,6 +35,7 @@ class _Refusal(NamedTuple):
     due: float
     successes: int
     error: str
+    blockages: list[Blockage]
 
 
 class Refusals:
@@ -56,7 +59,8 @@ class Refusals:
             self._only_refusals_since = now
         self._is_lasting = now - self._only_refusals_since >= LASTS
         since = now if earlier is None else earlier.since
-        self.by_id[message.message_id] = _Refusal(since, now + (outcome.after or 0), successes, summary_of(error, 300))
+        due = now + (outcome.after or 0)
+        self.by_id[message.message_id] = _Refusal(since, due, successes, summary_of(error, 300), blockages_of(error))
         if len(self.by_id) > _REMEMBERED:
             del self.by_id[next(iter(self.by_id))]
 
@@ -66,6 +70,8 @@ class Refusals:
         now = self._clock()
         blocked: list[_Refusal] = []
         for message_id, refusal in list(self.by_id.items()):
+            if all(blockage.is_over for blockage in refusal.blockages):
+                continue
             has_just_begun = now - running.get(message_id, -math.inf) < PUBLISHES_WITHIN
             is_tried_again = has_just_begun or refusal.due <= now < refusal.due + _RETURNS
             if message_id in waiting or (is_tried_again and self._is_lasting and refusal.successes == successes):
