@@ -25,7 +25,6 @@ OWNS_THE_PROCESS = re.compile(
 # The changes of each file, and the words with which the page describes them.
 KNOWN = {
     "streamfw/deprecated/imports.py": ("sys.meta_path sys.modules sys.modules.__all__", "`sys.meta_path`"),
-    "streamfw/observe/unawaited.py": ("warnings", "`warnings._warn_unawaited_coroutine`"),
     "streamfw/observe/handler_records.py": ("logging.Logger.makeRecord", "`logging.Logger.makeRecord`"),
     "streamfw/orm/joining/connections.py": ("sqlalchemy.Engine", "`Engine.connect` and `raw_connection`"),
     "streamfw_rabbit/amqp/pamqp_3.py": ("pamqp.constants.DOMAIN_REGEX pamqp.encode.table_integer", "pamqp 3"),

@@ -75,7 +75,7 @@ async def test_the_start_line_says_where_each_url_comes_from(
     )
 
 
-async def test_a_publish_that_is_never_awaited(caplog: Log, recwarn: pytest.WarningsRecorder) -> None:
+async def test_a_publish_that_is_never_awaited(recwarn: pytest.WarningsRecorder) -> None:
     app, done = App(broker="memory://"), []
 
     @app.subscriber("orders")
@@ -89,10 +89,9 @@ async def test_a_publish_that_is_never_awaited(caplog: Log, recwarn: pytest.Warn
     async with app.running():
         await app.publish_many("orders", [1, 2])
         await eventually(lambda: len(done) == 2)
-    first, second = warnings_in(caplog)
-    assert first.startswith(f"{__file__}:{ship.__code__.co_firstlineno + 2}: App.publish(..) was never awaited")
-    assert "ship('orders'): App.publish_many(..) was never awaited" in second
-    assert recwarn.pop(RuntimeWarning).filename == __file__, "Python's own warning keeps its place"
+    warning = recwarn.pop(RuntimeWarning)
+    assert "'App.publish' was never awaited" in str(warning.message)
+    assert (warning.filename, warning.lineno) == (__file__, ship.__code__.co_firstlineno + 2)
 
 
 async def test_run_in_an_event_loop_or_a_thread() -> None:

@@ -407,13 +407,6 @@ async def bytes_as_the_id_to_cancel() -> None:
         assert await app.cancel("orders", message_id=identity.encode())
 
 
-@reported(TASKIQ + "issues/474", "Jobs.publish_all(..) was never awaited, so nothing was sent")
-async def a_set_of_jobs_from_a_plain_function() -> None:
-    app_of()
-    with warnings.catch_warnings(action="ignore"):
-        Jobs("orders").publish_all("orders", [1], then="done")
-
-
 # -- Schedules
 
 

@@ -37,7 +37,6 @@ from streamfw.errors.task_methods import explain_task_method
 from streamfw.errors.unawaited import refuse_coroutines
 from streamfw.observe.handler_records import label_records
 from streamfw.observe.logs import configure_logging, logs_json
-from streamfw.observe.unawaited import log_unawaited_calls
 from streamfw.outcome import Outcome
 from streamfw.util import handler_process
 from streamfw.util.django_setup import set_up_django
@@ -198,7 +197,6 @@ def _set_up(setup: Setup, functions: list[Callable[..., Any]]) -> tuple[str, str
         return where, f"a process that runs it cannot be set up (its error output says where): {text}"
     configure_logging(setup.log_json, setup.log_level, process=True)
     label_records()
-    log_unawaited_calls()
     return None
 
 

@@ -112,60 +112,28 @@ def drops_in_a_thread(order: int):
     send(order)
 
 
-async def hides_in_a_dict(order: int):
-    return {"sent": send(order)}
-
-
-async def hides_in_a_tuple(order: int):
-    return order, send(order)
-
-
 async def hides_in_a_generator(order: int):
     return (send(one) for one in [order])
 
 
-NEVER_AWAITED = "('orders'): send(..) was never awaited, so it never ran. That alone fails no message"
-
-
-@pytest.mark.filterwarnings("ignore:coroutine 'send' was never awaited")
-@pytest.mark.parametrize(
-    ("handler", "text"),
-    [
-        (drops, f"{NEVER_AWAITED} (at {__file__}:{drops.__code__.co_firstlineno + 1}, logged once)"),
-        (drops_in_a_thread, f"{NEVER_AWAITED} (at {__file__}:"),
-        (hides_in_a_dict, f"{NEVER_AWAITED} (logged once)"),
-        (hides_in_a_tuple, f"{NEVER_AWAITED} (logged once)"),
-        (hides_in_a_generator, "returned an object of type generator, which streamfw does not iterate, so any calls"),
-    ],
-    ids=lambda value: getattr(value, "__name__", "text"),
-)
-async def test_work_that_cannot_fail_its_message_is_logged_once(handler, text, caplog):
+async def handle_two(handler):
     async with App(subscriber("orders")(partial(handler)), broker="memory://").running() as app:
-        send("outside of a handler")
         await app.publish_many("orders", [1, 2])
         await eventually(lambda: pumps_of(app)[0].counters.acked == 2)
+
+
+@pytest.mark.parametrize("handler", [drops, drops_in_a_thread])
+async def test_python_names_the_line_that_drops_a_coroutine(handler):
+    with pytest.warns(RuntimeWarning, match="coroutine 'send' was never awaited") as caught:
+        await handle_two(handler)
+    assert (caught[0].filename, caught[0].lineno) == (__file__, handler.__code__.co_firstlineno + 1)
+
+
+async def test_a_returned_generator_is_logged_once(caplog):
+    await handle_two(hides_in_a_generator)
     (warning,) = caplog.messages
-    assert warning.startswith(handler.__name__)
-    assert text in warning
-
-
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-async def test_a_handler_is_not_blamed_for_the_garbage_of_other_code(caplog):
-    cycles = []
-
-    @subscriber("orders")
-    async def innocent(order: int):
-        cycle = [cycles.pop()]
-        cycle.append(cycle)
-        del cycle
-        gc.collect()
-
-    async with App(innocent, broker="memory://").running() as app:
-        cycles += [send(1), app.publish("receipts", 1)]
-        await app.publish_many("orders", [1, 2])
-        await eventually(lambda: pumps_of(app)[0].counters.acked == 2)
-    (warning,) = caplog.messages
-    assert warning.startswith("at an unknown place: App.publish(..) was never awaited")
+    assert warning.startswith("hides_in_a_generator")
+    assert "returned an object of type generator, which streamfw does not iterate, so any calls" in warning
 
 
 async def test_middleware_may_await_a_returned_coroutine_and_may_await_later():
