@@ -255,9 +255,40 @@ async def marks(store, url, other_url, sender):
     return [[text, "streamfw-publish" in headers] for text, headers in handled.items()]
 
 
+async def refunds(store, url):
+    """A letter whose refund has not ended, and one that is refunded already. Then both are requeued."""
+    refunded = []
+
+    async def refund(order: int, message: Message):
+        refunded.append([order, message.headers["streamfw-error"]])
+        if store and order == 2:
+            await asyncio.Event().wait()  # until the drain gives the letter back
+
+    @subscriber("orders", transactional=True, on_dead_letter=refund)
+    async def ship(order: int):
+        return DeadLetter("no way")
+
+    async def until_listed(count):
+        while len(await letters.list()) != count:  # noqa: ASYNC110, only the store knows
+            await asyncio.sleep(0.02)
+
+    async with App(ship, name="released", broker=url, drain_timeout=0.1).running() as app:
+        letters = await app.connection().dead_letters("orders.dead")
+        if store:
+            await app.publish("orders", 1)
+            await until_listed(1)
+            await app.publish("orders", 2)
+            await until(lambda: len(refunded) == 2)
+        else:
+            await until_listed(2)
+            assert await letters.requeue() == 2
+            await until_listed(2)
+    return refunded
+
+
 if __name__ == "__main__":
     program, phase, *arguments = sys.argv[1:]
-    programs = {"jobs": jobs, "outbox": outbox, "held": held, "pauses": pauses, "marks": marks}
+    programs = {"jobs": jobs, "outbox": outbox, "held": held, "pauses": pauses, "marks": marks, "refunds": refunds}
     running = programs[program](phase == "store", *arguments)
     print(json.dumps(asyncio.run(asyncio.wait_for(running, 200))))
     gc.freeze()  # freeing all modules at the exit would take a fifth of the time

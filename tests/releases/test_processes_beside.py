@@ -1,14 +1,15 @@
-"""A process of 0.7.0 works beside the table of processes, and has no row in it."""
+"""A process of 0.7.0 works beside the list of processes, and is not in it. Later releases list each other."""
 
 import asyncio
 
 import pytest
 
 from streamfw import App, subscriber
+from streamfw.observe.presence import read_listed
 from tests.helpers import eventually
 from tests.unit.jobs.kit import store_url
 
-from .conftest import only
+from .conftest import RELEASES, only, since
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("releases")]
 
@@ -48,3 +49,40 @@ async def test_it_runs_before_and_beside_a_listed_process(release, kind, request
         await asyncio.to_thread(release.then, "-c", PROGRAM, url)
         await eventually(lambda: parcels == [1, 1])
         assert len(await app.connection().processes()) == 1
+
+
+LISTED = """
+import asyncio, sys
+from streamfw import App, subscriber
+from streamfw.observe.presence import read_listed
+
+done = asyncio.Event()
+
+@subscriber("ends")
+async def end(order: int) -> None:
+    done.set()
+
+async def main():
+    async with asyncio.timeout(100), App(end, name="old", broker=sys.argv[1]).running() as app:
+        await done.wait()
+        while not await read_listed(app.connection(), "new", "default"):
+            await asyncio.sleep(0.05)
+
+asyncio.run(main())
+"""
+
+
+@since("1a03d5db")
+@pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
+async def test_each_lists_the_other(release, kind, request):
+    url = store_url(kind, request)
+
+    @subscriber("parcels")
+    async def pack(order: int) -> None: ...
+
+    async with App(pack, name="new", broker=url).running() as app:
+        old = asyncio.create_task(asyncio.to_thread(release.then, "-c", LISTED, url))
+        (listed,) = await eventually(lambda: read_listed(app.connection(), "old", "default"), 100)
+        await app.publish("ends", 1)
+        await old
+    assert listed.report.activity.version == f"{RELEASES[release.name]}.0"

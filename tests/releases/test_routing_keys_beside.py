@@ -1,15 +1,15 @@
-"""A relay of 0.7.0 meets a message with a routing key, which it does not know."""
+"""Routing keys in the outbox. A relay of 0.7.0 does not know them, and later releases store them."""
 
 import asyncio
 
 import pytest
 
-from streamfw import App
+from streamfw import App, Message, subscriber
 from streamfw.outbox import Outbox
 from streamfw_rabbit import Exchange, RabbitQueue, RoutingKey
 from tests.helpers import eventually
 
-from .conftest import only
+from .conftest import only, since
 
 pytestmark = [pytest.mark.slow, pytest.mark.rabbit, pytest.mark.xdist_group("releases")]
 
@@ -47,3 +47,34 @@ async def test_the_message_becomes_a_letter_that_a_new_relay_routes(release, rab
             assert await (await app.connection("db").dead_letters("outbox.default.dead")).requeue() == 1
             await eventually(lambda: seen)
     assert seen == ["user.created"]
+
+
+STORING = """
+import asyncio, sys
+from streamfw import App
+from streamfw.outbox import Outbox
+
+async def main():
+    brokers = {"default": sys.argv[1], "db": sys.argv[2]}
+    async with App(name="users", brokers=brokers, store="db", outbox=Outbox(always=True, relay=False)).running() as app:
+        await app.publish("events", 1, key=7, routing_key="user.created")
+
+asyncio.run(main())
+"""
+
+
+@since("1a03d5db")
+async def test_a_stored_message_keeps_its_key_and_its_routing_key(release, rabbit, tmp_path):
+    brokers = {"default": rabbit.url, "db": f"sqlite:///{tmp_path}/store.db"}
+    seen = []
+
+    @subscriber(RabbitQueue("mail", exchange=Exchange("events"), bind="user.*"))
+    async def send(message: Message, event: RoutingKey) -> None:
+        seen.append((message.key, event))
+
+    async with App(send, name="mail", broker=rabbit.url).running():
+        await asyncio.to_thread(release.then, "-c", STORING, *brokers.values())
+        assert seen == []
+        async with App(name="users", brokers=brokers, store="db").running():
+            await eventually(lambda: seen)
+    assert seen == [("7", "user.created")]

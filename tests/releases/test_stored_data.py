@@ -22,6 +22,7 @@ WITH_RETRIES = dict.fromkeys(["sqlite", "postgres", "mysql", "redis", "postgres-
 WITH_RETRIES |= dict.fromkeys(["nats", "redis-cluster"], "d2b1d6aa")
 WITH_QUEUES = WITH_RETRIES | dict.fromkeys(["postgres", "kafka", "rabbit"], OLDEST)
 SINCE_0_7 = dict.fromkeys(["sqlite", "postgres", "mysql", "kafka", "rabbit", "redis", "nats"], "e040d05c")
+SINCE_0_8 = dict.fromkeys(SINCE_0_7, "1a03d5db")
 ON_EACH_STORE = pytest.mark.parametrize("kind", ["sqlite", "postgres", "mysql"])
 
 
@@ -222,6 +223,27 @@ def test_paused_groups(release, kind, store):
 def test_marks_of_publishes(release, kind, store, sender, tmp_path):
     got = in_the_store(release, "marks", store, f"sqlite:///{tmp_path}/other.db", sender)
     assert got == [["same send", True], ["second", True]]
+
+
+@since("1a03d5db")
+@ON_EACH_STORE
+def test_a_waiting_refund_and_the_mark_of_a_finished_one(release, kind, store):
+    assert in_the_store(release, "refunds", store) == [[2, "no way"]]
+
+
+@on_brokers(SINCE_0_8)
+def test_messages_and_waiting_refunds_of_a_template(release, kind, url):
+    arguments = url, f"released-{uuid4().hex[:8]}"
+    release.then(HERE / "storing_tenants.py", "store", *arguments)
+    got = json.loads(release.now(HERE / "storing_tenants.py", "open", *arguments))
+    assert sorted(got) == [["refund", "acme", 0], ["ship", "acme", 2], ["ship", "globex", 2]]
+
+
+@since("1a03d5db")
+@ON_EACH_STORE
+def test_rows_marks_and_messages_of_joined_sessions(release, kind, store):
+    assert json.loads(release.then(HERE / "storing_joined.py", store, "1")) == {"sales": [1], "sold": [1]}
+    assert json.loads(release.now(HERE / "storing_joined.py", store, "1", "2")) == {"sales": [1, 2], "sold": [2]}
 
 
 def call_in(project, run, function, **options):
