@@ -23,9 +23,9 @@ from streamfw.errors import PublishError, Rejected
 from streamfw.message import Outgoing
 
 from .database import SqliteDatabase
-from .report_files import ReportFiles
 from .own_tables import subscribers_layout
 from .private import AIOSQLITE
+from .report_files import ReportFiles
 from .settings import Settings
 from .transaction import HandlerConnection
 
@@ -83,7 +83,7 @@ class SqliteConnection(SqlStore, SqlWindows, SqlBroadcasts):
 
     async def publish(self, messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
         """See `Connection.publish`."""
-        if why := self.database.turns.waits_for_itself():
+        if why := self.database.write_lock.waits_for_itself():
             return [Rejected(why, name=one.name, message_id=one.message_id) for one in messages]
         return await super().publish(messages)
 

@@ -18,7 +18,7 @@ from streamfw_sqlite.broker import migrate
 from streamfw_sqlite.columns import DeclaredColumn, column_facts
 from streamfw_sqlite.errors import failure, translated
 from streamfw_sqlite.report_files import ReportFiles
-from streamfw_sqlite.transaction import Turns
+from streamfw_sqlite.transaction import WriteLock
 from streamfw_sqlite.worker import Worker
 from tests.helpers import PATIENCE
 
@@ -72,7 +72,7 @@ def test_a_second_of_long_transactions_is_followed_by_a_gap_for_other_programs(t
         clock = Mock(monotonic=lambda: 0, sleep=lambda _: locked_in_gap.append(driver.in_transaction))
         clock.time.side_effect = [100, 100.9, 101, 102]
         monkeypatch.setattr("streamfw_sqlite.transaction.time", clock)
-        lock = Turns(Mock(path="shop.db"), Mock(insist=sqlite3.Connection.execute))
+        lock = WriteLock(Mock(path="shop.db"), Mock(insist=sqlite3.Connection.execute))
         for _ in range(turns):
             lock.note_busy(seconds)
         for expected in (0, gaps, gaps):
