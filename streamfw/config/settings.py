@@ -61,6 +61,7 @@ class Settings(msgspec.Struct, kw_only=True):
     - `log`: format of the log if logging is not configured: ``text``, or ``json`` with one object per line.
     - `log_level`: the lowest level to log.
     - `dead_letter_tracebacks`: whether a dead letter keeps the traceback of its error.
+    - `transaction_warnings`: whether this process watches its ORMs, and warns of effects outside a transaction.
     - `in_tests`: where a publish goes under Django's tests, outside a test app, if its broker is not one of Django's
       databases. ``memory`` keeps the message in memory, and ``live`` sends it to that server.
     - `brokers`: each broker's name, with its URL and options.
@@ -86,6 +87,7 @@ class Settings(msgspec.Struct, kw_only=True):
     sqs_credentials: str | None = None
     dead_letter_tracebacks: bool = True
     list_process: bool | None = None
+    transaction_warnings: bool = True
     in_tests: Literal["memory", "live"] | None = None
     brokers: dict[str, dict[str, Any]] = {}
     subscribers: dict[str, SubscriberSettings] = {}

@@ -18,6 +18,8 @@ from streamfw.outcome import Ack, Outcome
 from streamfw.unit_of_work import CURRENT_UNIT
 from streamfw.vocabulary.middleware import Call
 
+from .escapes import Warnings
+
 __all__ = ["SESSION", "Orm", "beside_memory", "is_lost", "on_loan", "watch_orms"]
 
 SESSION: Final = object()
@@ -109,15 +111,23 @@ def on_loan(handler: Callable[..., object]) -> Callable[..., object]:
     return call
 
 
-def watch_orms() -> None:
-    """Begin to notice escapes through SQLAlchemy, if the program has imported it."""
+def watch_orms(warns: bool, locks_file: bool = False) -> None:
+    """Begin to notice escapes through the ORMs that the program has imported.
+
+    `warns`: the setting `transaction_warnings`. `locks_file`: whether a handler has its transaction in SQLite.
+    """
+    Warnings.are_on = warns
+    if warns and "django.db" in sys.modules:
+        from .django_escapes import watch_connections
+
+        watch_connections()
     if getattr(sys.modules.get("sqlalchemy"), "__version__", "").startswith("2."):
-        from streamfw.brokerkit.store.uncommitted import watch_sessions
+        from .sqlalchemy_escapes import refuse_locked_writes, watch_engines
 
-        from .sqlalchemy_escapes import watch_engines
-
-        watch_engines()
-        watch_sessions()
+        if locks_file:
+            refuse_locked_writes()
+        if warns:
+            watch_engines()
 
 
 def is_lost(driver: object) -> bool:

@@ -9,26 +9,29 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import operator
 import re
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import partial
-from typing import Final
+from typing import Any, ClassVar, Final, TypeVar
 from weakref import WeakKeyDictionary, ref
 
-from streamfw.brokerkit.private.django import is_in_own_atomic
 from streamfw.contracts.slot import SLOT
+from streamfw.contracts.store.transactions import UnitOfWork
 from streamfw.unit_of_work import CURRENT_UNIT, LEFT_TRANSACTION
 from streamfw.util.user_code import WAITING_CALLER, user_place
 
 from .current import OfHandler, is_part_of
+from .effects import Effect, parsed
 
 __all__ = [
-    "OF_DJANGO",
     "UNJOINED",
     "OpenTransaction",
+    "Warnings",
     "blocking_caller",
+    "django_remedy",
+    "is_write",
     "may_escape",
     "note_effect",
     "note_using",
@@ -36,107 +39,126 @@ __all__ = [
     "warn_once",
 ]
 
+T = TypeVar("T")
 logger = logging.getLogger("streamfw")
 UNJOINED: Final = (
     "pass Sessions(maker, join=True), and use only that maker's engine. Its database must be the app's broker or store"
 )
-OF_DJANGO: Final = "make it a `def` handler without a session, which runs in atomic() of the broker's database"
 _ON_PURPOSE: Final = "If you mean it, use `with streamfw.outside_transaction():`"
 _FIRST_WORDS: Final = re.compile(r"""(?:\s*[\w."`]{1,99}){1,3}""")  # they name the table, and have no values
+_MAY_WRITE: Final = re.compile(
+    r"(?:\s|--[^\n]*|/\*.*?\*/)*+(?:insert|update|delete|merge|replace|truncate|(?P<query>with))\b", re.I | re.DOTALL
+)
+_LONGEST: Final = 10_000  # characters of a statement that are examined
+_MOST_LISTED: Final = 16  # a program may keep the objects of transactions that have ended
 
 _warned: Final[set[str]] = set()  # the lines of a program are its bound
-_OPEN: Final[ContextVar[tuple[OpenTransaction, ...]]] = ContextVar("streamfw_open_transactions", default=())
+_OPEN: Final[ContextVar[tuple[OpenTransaction[Any], ...]]] = ContextVar("streamfw_open_transactions", default=())
 # A handler must leave no context variable set, so its transactions are listed under its worker.
-_OF_WORKERS: Final[WeakKeyDictionary[asyncio.Task[object], tuple[OpenTransaction, ...]]] = WeakKeyDictionary()
+_OF_WORKERS: Final[WeakKeyDictionary[asyncio.Task[object], tuple[OpenTransaction[Any], ...]]] = WeakKeyDictionary()
 
 
-class OpenTransaction:
-    """A transaction that the program has begun with an ORM. `using`: what a publish should pass."""
+class Warnings:
+    """The setting `transaction_warnings`, of the app that was built last. The ORMs belong to the whole process."""
 
-    def __init__(self, is_open: Callable[[], bool], using: str, has_writes: Callable[[], bool] = bool) -> None:
-        self.is_open = is_open
-        self.using = using
-        self.has_writes = has_writes
-        self.task: ref[asyncio.Task[object]] | None = None
-        self.early_warning: Callable[[], None] | None = None
+    are_on = True
+
+
+class OpenTransaction(ref[T]):
+    """A weak reference to the transaction of an ORM. Every session makes one, so only a publish examines it.
+
+    `using`: what a publish should pass.
+    """
+
+    using: ClassVar[str]
+    task: ref[asyncio.Task[object]] | None = None
+
+    def is_open(self, transaction: T, /) -> bool:
+        """Return whether a rollback is still possible."""
+        raise NotImplementedError
+
+    def has_written(self, transaction: T, /) -> bool:
+        """Return whether a rollback would undo something. Most transactions are only entered by a write."""
+        return True
 
     def enter(self) -> None:
-        """Note that the calling code runs in it. It may have begun in a copy of the context, as in a thread."""
-        if self in _listed():
+        """Note that the calling code runs in it."""
+        if CURRENT_UNIT.get(None) is not None:
             return
-        around = (*_open_transactions(), self)
         task = asyncio.current_task() if asyncio._get_running_loop() else None
+        worker = None
         if task is not None:
             self.task = ref(task)
-        if (slot := SLOT.get(None)) is not None and slot.task is task:
-            _OF_WORKERS[slot.task] = around
-        else:
+            if (slot := SLOT.get(None)) is not None and slot.task is task:
+                worker = task
+        listed = _OPEN.get() if worker is None else _OF_WORKERS.get(worker, ())
+        alive = filter(operator.call, listed[-_MOST_LISTED:])
+        around = (*filter(self.__ne__, alive), self)
+        if worker is None:
             _OPEN.set(around)
-
-    def note_write(self) -> None:
-        """Note a write. It also turns a publish that came earlier in the transaction into an escape."""
-        self.has_writes = _always
-        if self.early_warning is not None:
-            self.early_warning()
+        else:
+            _OF_WORKERS[worker] = around
 
 
-def _always() -> bool:
+def is_write(sql: str) -> bool:
+    """Return whether the start of a statement shows that it writes. A function or procedure may only read."""
+    found = _MAY_WRITE.match(sql, 0, _LONGEST)
+    if found is None:
+        return False
+    if found["query"]:
+        return len(sql) <= _LONGEST and parsed(sql).effect is Effect.WRITE
     return True
 
 
-def _listed() -> tuple[OpenTransaction, ...]:
+def _written_transaction() -> OpenTransaction[Any] | None:
+    """Return an open transaction around the caller, if one has written. A session stands for its connections."""
     slot = SLOT.get(None)
-    return _OPEN.get() if slot is None else _OPEN.get() + _OF_WORKERS.get(slot.task, ())
-
-
-def _open_transactions() -> list[OpenTransaction]:
-    return [transaction for transaction in dict.fromkeys(_listed()) if transaction.is_open()]
+    listed = _OPEN.get() if slot is None else _OPEN.get() + _OF_WORKERS.get(slot.task, ())
+    session = None
+    written = None
+    for entry in listed:
+        transaction = entry()
+        if transaction is None or not entry.is_open(transaction):
+            continue
+        if entry.using == "session":
+            session = entry
+        if entry.has_written(transaction):
+            written = entry
+    return written and (session or written)
 
 
 @contextmanager
 def blocking_caller() -> Generator[None, None, None]:
-    """Let a call that this thread hands to an event loop see the thread's stack, and its ``atomic()``."""
-    around = _OPEN.get()
-    is_waiting = [True]  # a task that the call starts keeps these variables
-    if is_in_own_atomic():
-        around = (*around, OpenTransaction(partial(bool, is_waiting), "current_transaction()", _always))
+    """Let a call that this thread hands to an event loop see the thread's stack."""
     frame = inspect.currentframe()
-    open_token = _OPEN.set(around)
-    caller_token = WAITING_CALLER.set(frame and frame.f_back and frame.f_back.f_back)
+    token = WAITING_CALLER.set(frame and frame.f_back and frame.f_back.f_back)
     del frame
     try:
         yield
     finally:
-        is_waiting.clear()
-        WAITING_CALLER.reset(caller_token)
-        _OPEN.reset(open_token)
+        WAITING_CALLER.reset(token)
 
 
 def may_escape() -> bool:
     """Return False if the caller is surely in no transaction. It is quick, because every publish asks."""
+    if not Warnings.are_on:
+        return False
     return CURRENT_UNIT.get(None) is not None or _OPEN.get() != () or SLOT.get(None) is not None
 
 
 def note_effect(what: str, remedy: str = "pass using=current_transaction()") -> None:
     """Note an effect without ``using=`` that no transaction takes. `remedy` is for a transactional handler."""
     if CURRENT_UNIT.get(None) is not None:
-        return warn_in_handler(what, remedy)
-    around = _open_transactions()
-    if not around or LEFT_TRANSACTION.get(None) is not None:
-        return None
-    outermost = around[0]
+        warn_in_handler(what, remedy)
+        return
+    written = _written_transaction()
+    if written is None or LEFT_TRANSACTION.get(None) is not None or not Warnings.are_on:
+        return
+    place = user_place(written.task() if written.task else None) or "the program"
     text = (
         f"{what} is not part of the open database transaction, so it takes effect at once, and stays after a rollback"
     )
-    remedy = f"pass using={outermost.using}, or make the call after the commit"
-    warn = partial(
-        _warn_of_escape, user_place(outermost.task() if outermost.task else None) or "the program", text, remedy
-    )
-    if any(transaction.has_writes() for transaction in around):
-        return warn()
-    for transaction in around:
-        transaction.early_warning = warn
-    return None
+    _warn_of_escape(place, text, f"pass using={written.using}, or make the call after the commit")
 
 
 def note_using(what: str, using: object) -> None:
@@ -145,15 +167,25 @@ def note_using(what: str, using: object) -> None:
     if unit is None or isinstance(using, OfHandler) or is_part_of(unit, using):
         return
     if hasattr(using, "vendor"):
-        warn_in_handler(f"{what} on Django's connection", OF_DJANGO)
+        warn_in_handler(f"{what} on Django's connection", django_remedy(unit, using))
     else:
         warn_in_handler(f"{what} on another connection", f"leave out using=, or {UNJOINED}")
+
+
+def django_remedy(unit: UnitOfWork, connection: object) -> str:
+    """Return the remedy for a connection of Django that is not in the handler's transaction."""
+    alias = None if unit.loan is None else getattr(unit.loan.handle(), "alias", None)
+    if alias is None:
+        return "make it a `def` handler without a session, which runs in atomic() of the broker's database"
+    if alias == getattr(connection, "alias", None):
+        return "do it in the handler's own thread"
+    return f"its atomic() covers only the alias {alias!r}, so use that one, or do it in transaction.on_commit()"
 
 
 def warn_in_handler(what: str, remedy: str, sql: str = "") -> None:
     """Warn of an effect outside the transaction of the calling handler, if there is one."""
     unit = CURRENT_UNIT.get(None)
-    if unit is None or unit._subscriber is None:
+    if unit is None or unit._subscriber is None or not Warnings.are_on:
         return
     slot = SLOT.get(None)
     place = user_place(None if slot is None else slot.task) or unit._subscriber

@@ -13,6 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from streamfw import App, current_transaction, outside_transaction, subscriber
 from streamfw.integrations.sync import SyncApp
 from streamfw.jobs import Jobs
+from streamfw.orm.django import Database
 from streamfw.orm.sqlalchemy import Sessions
 from tests.services.django import alias_of
 
@@ -54,7 +55,7 @@ async def test_in_a_transactional_handler(site, block, caplog):
                 session.add(Sale(id=n + 10))
             async with maker() as session:
                 await session.execute(text("select count(*) from sale"))
-                await session.execute(text("select sell(:n)"), {"n": n + 20})  # escapes
+                await session.execute(text("select sell(:n)"), {"n": n + 20})
                 await app.publish("sold", n, using=session)  # escapes
                 await session.commit()
             await second.publish("sold", n)  # escapes
@@ -115,8 +116,8 @@ async def test_in_a_transaction_of_sqlalchemy(site, block, caller, caplog):
                 session.add(Sale(id=0))
                 await app.publish("sold", 1)  # escapes
             async with maker.kw["bind"].begin() as connection:
-                await app.publish("sold", 1)  # escapes
                 await connection.execute(INSERT, {"n": n + 10})
+                await app.publish("sold", 1)  # escapes
         await app.publish("sold", 0)
 
     app = App(subscriber("orders")(request), broker=site.with_options())
@@ -143,10 +144,13 @@ async def test_in_blocking_views(site, block, caplog):
                 session.execute(INSERT, {"n": 1})
                 events.publish("sold", 1)  # escapes
             with block(), transaction.atomic(alias):
+                connections[alias].cursor().execute("insert into sale values (2)")
                 events.publish("sold", 2)  # escapes
                 events.publish("sold", 3, using=connections[alias])
                 transaction.on_commit(lambda: events.publish("sold", 4), alias)
-            events.publish("sold", 5)
+            with transaction.atomic(alias):
+                connections[alias].cursor().execute("select * from sale")
+                events.publish("sold", 5)
 
     async with maker_of(site, blocking=True) as maker:
         await asyncio.to_thread(view)
@@ -166,7 +170,63 @@ async def test_sqlite_names_the_callers_own_lock(site):
 
 @on("postgres")
 async def test_the_listeners_pass_over_a_statement_that_is_no_text(site):
-    App()
+    App().build()
     async with maker_of(site, blocking=True) as maker:
         with maker.kw["bind"].connect() as connection:
             assert connection.exec_driver_sql(b"select 1").scalar() == 1
+
+
+@on("sqlite")
+async def test_a_loop_may_commit_each_row_and_then_publish_its_id(site, caplog):
+    async with App(broker="memory://").running() as app, maker_of(site, blocking=True) as maker:
+        with maker() as session:
+            for n in range(3):
+                session.add(sale := Sale(id=n))
+                session.commit()
+                await app.publish("sold", sale.id)  # reading the id begins the next transaction
+    assert caplog.messages == []
+
+
+@on("postgres", "mysql")
+async def test_a_handlers_other_connection_gets_only_its_own_statements(site):
+    sent = []
+
+    @subscriber("orders", transactional=True, attempts=1)
+    async def handler(n: int):
+        with maker() as session:
+            driver = session.connection().connection.driver_connection
+            make_cursor = driver.cursor
+            driver.cursor = lambda: sent.append("cursor") or make_cursor()
+            sent.append(session.scalar(text("select abs(0)")))
+
+    async with maker_of(site, blocking=True) as maker:
+        await site.handled(App(handler, broker=site.with_options()), [1])
+    assert sent == ["cursor", 0]
+
+
+@on("postgres")
+@pytest.mark.parametrize("warns", [True, False])
+async def test_a_second_alias_of_django(site, warns, caplog, monkeypatch):
+    monkeypatch.setattr("streamfw.orm.escapes.Warnings.are_on", True)  # for the next test
+    monkeypatch.setenv("STREAMFW_TRANSACTION_WARNINGS", str(warns))
+    own, other = alias_of(site.url), alias_of(site.url)
+
+    @subscriber("orders", transactional=True, attempts=1)
+    def handler(n: int):
+        with closing(connections[other]), transaction.atomic(other):
+            connections[other].cursor().execute("insert into sale values (1)")
+            SyncApp(app).publish("sold", 1, using=connections[other])
+
+    app = App(handler, broker=site.with_options(), components=[Database(own)])
+    await site.handled(app, [1])
+    assert [f"covers only the alias {own!r}" in said for said in caplog.messages] == [True] * 2 * warns
+    assert (site.sales(), site.waiting("sold")) == ([1], [1])
+
+
+@on("sqlite")
+async def test_a_session_may_leave_the_commit_to_the_owner_of_its_connection(site, caplog):
+    async with App(broker=site.url).running() as app, maker_of(site) as maker, maker.kw["bind"].begin() as connection:
+        async with maker(bind=connection) as session:
+            await app.publish("sold", 1, using=session)
+        assert caplog.messages == []
+    assert site.waiting("sold") == [1]

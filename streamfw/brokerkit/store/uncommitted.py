@@ -7,18 +7,15 @@ from __future__ import annotations
 
 import logging
 import weakref
-from functools import cache
+from functools import partial
 from typing import Final
 
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction
 
-from streamfw.brokerkit.private.sqlalchemy import LentConnection
-
-__all__ = ["warn_if_closed", "warn_unless_ended", "watch_sessions"]
+__all__ = ["warn_if_closed", "warn_unless_ended"]
 
 log = logging.getLogger("streamfw")
-_WARNING: Final = "streamfw.uncommitted"
 _TEXT: Final = (
     "using=: a {0} was closed without commit or rollback, so the messages that it published are discarded: publish "
     "before {0}.commit(), or commit again"
@@ -40,28 +37,17 @@ def warn_if_closed(connection: Connection) -> None:
 
 
 def warn_unless_ended(session: Session) -> None:
-    """Watch the session's current transaction, until it ends or is collected as garbage."""
-    if isinstance(session.bind, LentConnection):  # that of a handler, which its message ends
+    """Watch the session's current transaction. A new listener could break a commit that is just calling the others."""
+    if isinstance(session.bind, Connection):  # its owner, such as a handler, may commit later
         return
-    watch_sessions()
-    if _WARNING not in session.info or not session.info[_WARNING].alive:
-        session.info[_WARNING] = weakref.finalize(session, log.warning, _TEXT.format("session"))
+    earlier = vars(session).get("close")
+    if earlier is None or getattr(earlier, "func", None) is _close:  # the program may have replaced the method
+        vars(session)["close"] = partial(_close, session, session.get_transaction())
 
 
-@cache
-def watch_sessions() -> None:
-    """Listen to all sessions, because listeners for each one would cost as much as its publish. An app calls this
-    early, since SQLAlchemy cannot add a listener while a thread runs those of the same event."""
-    event.listen(Session, "after_commit", _decided)
-    event.listen(Session, "after_rollback", _decided)
-    event.listen(Session, "after_transaction_end", _ended)
-
-
-def _decided(session: Session) -> None:
-    if not session.in_nested_transaction() and (warning := session.info.get(_WARNING)):
-        warning.detach()
-
-
-def _ended(session: Session, transaction: SessionTransaction) -> None:
-    if transaction.parent is None and (warning := session.info.get(_WARNING)):
-        warning()
+def _close(session: Session, transaction: SessionTransaction | None, *args: object, **kwargs: object) -> None:
+    if getattr(session.close, "func", None) is _close:
+        del session.close
+    if transaction is not None and transaction.is_active:
+        log.warning(_TEXT.format("session"))
+    type(session).close(session, *args, **kwargs)

@@ -12,7 +12,6 @@ import functools
 import logging
 import pickle
 import uuid
-import warnings
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -8,7 +8,6 @@ from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import async_sessionmaker
 from sqlalchemy.orm import sessionmaker
 
-from streamfw import App
 from streamfw.brokerkit.store.host import HOST
 from streamfw.component import ComponentUse
 from streamfw.errors import BrokerRefused, BrokerUnavailable
@@ -76,12 +75,3 @@ async def test_a_connection_that_cannot_be_opened(error, kind, beside_memory):
 def test_each_driver_tells_of_a_lost_connection(lost):
     drivers = Fake(closed=lost), Fake(is_closed=lambda: lost), Fake(open=not lost), Fake()
     assert list(map(is_lost, drivers)) == [lost, lost, lost, False]
-
-
-@pytest.mark.parametrize(
-    "watch", ["brokerkit.store.uncommitted.watch_sessions", "orm.sqlalchemy_escapes.watch_engines"]
-)
-def test_an_app_adds_its_listeners_before_any_thread_can_publish(watch, monkeypatch):
-    monkeypatch.setattr(f"streamfw.{watch}", listen := Mock())
-    App()
-    listen.assert_called()

@@ -74,25 +74,31 @@ def test_there_is_no_current_connection(facts, committed, said):
 @pytest.mark.parametrize(
     ("steps", "using"),
     [
-        ("begin publish add", "session"),
-        ("begin publish write", "session"),
+        ("begin publish add", None),
+        ("add publish", "session"),
+        ("add commit read publish write", None),
+        ("add rollback publish", None),
+        ("read_elsewhere add publish", "session"),
+        ("add other_sessions publish", "session"),
+        ("read delete publish", "session"),
+        ("begin publish write", None),
         ("begin publish read", None),
         ("begin publish commit add", None),
         ("read change publish", "session"),
         ("write commit publish", None),
         ("write nest publish", "session"),
-        ("read_elsewhere write publish", "session"),
-        ("begin connect publish execute", "session"),
-        ("connect publish execute", "connection"),
+        ("read_elsewhere write publish", "connection"),
+        ("begin connect execute publish", "session"),
+        ("connect publish execute", None),
         ("connect execute end publish", None),
         ("connect execute end execute publish", "connection"),
         ("connect execute_many publish", "connection"),
         ("connect autocommit execute publish", None),
     ],
 )
-def test_a_publish_escapes_if_its_transaction_writes_before_or_after_it(steps, using, caplog, monkeypatch):
+def test_a_publish_escapes_if_its_transaction_has_written(steps, using, caplog, monkeypatch):
     monkeypatch.setattr("streamfw.orm.escapes._warned", set())
-    watch_orms()
+    watch_orms(True)
     engine = create_engine("sqlite://")
     Base.metadata.create_all(engine)
     session = Session(engine)
@@ -103,6 +109,9 @@ def test_a_publish_escapes_if_its_transaction_writes_before_or_after_it(steps, u
         "publish": lambda: note_effect("a publish"),
         "begin": session.begin,
         "commit": session.commit,
+        "rollback": session.rollback,
+        "delete": lambda: session.delete(results["read"]),
+        "other_sessions": lambda: [Session().begin().commit() for _ in range(100)],
         "nest": lambda: session.begin_nested().commit(),
         "add": lambda: session.add(Sale(id=2)),
         "read": lambda: session.get(Sale, 1),

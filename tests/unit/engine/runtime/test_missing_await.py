@@ -1,7 +1,6 @@
 """A missing `await` fails the message. Nothing is acknowledged, committed, marked, stored or published for it."""
 
 import asyncio
-import gc
 import re
 from functools import partial
 

@@ -1,0 +1,30 @@
+"""What the warnings of escapes use of SQLAlchemy beyond its documents."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from sqlalchemy import Dialect
+from sqlalchemy.orm import Session
+
+from streamfw.brokerkit.private import PrivateParts
+
+__all__ = ["ESCAPES", "has_listeners", "has_unflushed"]
+
+ESCAPES: Final = PrivateParts(
+    "SQLAlchemy",
+    "2.1.10",
+    "no warning tells of an effect outside of a transaction",
+    {"sqlalchemy.event.attr:_ClsLevelDispatch": "_clslevel", "sqlalchemy.orm:Session": "_is_clean"},
+)
+
+
+def has_listeners(owner: type[Session | Dialect], event: str) -> bool:
+    """Return whether a class or one of its subclasses has a listener for `event`. Each sessionmaker is a subclass."""
+    by_class = getattr(owner.dispatch, event)._clslevel
+    return any(by_class.data.values())  # one step, because other threads may add classes
+
+
+def has_unflushed(session: Session) -> bool:
+    """Return whether objects are new, changed or deleted. The public collections would copy all of them."""
+    return not session._is_clean()
