@@ -28,7 +28,7 @@ from streamfw.orm.sqlalchemy_functions import effect_on, forget_functions
 
 from .ledger import Work
 from .scope import Scope, current_scope
-from .turns import EVERYTHING, Turn
+from .turns import EVERYTHING, Reservation
 
 __all__ = ["Guest", "Host", "admit_guests"]
 
@@ -89,7 +89,7 @@ class Guest(SharedConnection):
         self._scope = scope
         self._owner = scope.caller()
         self._work = Work()
-        self._turn: Turn | None = None
+        self._reservation: Reservation | None = None
         self._error: BaseException | None = None  # after which Postgres would refuse all but a rollback
         self._is_busy = False
         self._is_of_store = False
@@ -114,7 +114,7 @@ class Guest(SharedConnection):
 
     def get_isolation_level(self) -> IsolationLevel:
         """Return that of the handler's transaction."""
-        with self._in_turn(only_reads=True):
+        with self._reserved(only_reads=True):
             return self._scope.host.get_isolation_level()
 
     def _protects_reads(self) -> bool:
@@ -178,15 +178,15 @@ class Guest(SharedConnection):
     @contextmanager
     def _statement(self, facts: Statement, streams: bool = False) -> Generator[int, None, None]:
         ledger = self._scope.ledger
-        with self._in_turn(only_reads=facts.effect is Effect.READ):
+        with self._reserved(only_reads=facts.effect is Effect.READ):
             self._refuse_after_error()
             # On SQLite no query writes, and under a test app a savepoint would keep the locks of reads.
             if facts.effect > Effect.READ or self.dialect.name != "sqlite":
                 ledger.prepare(self._work)
             effect = effect_on(self, facts)
-            if self._turn is not None:
-                self._turn.excludes_readers |= streams
-                self._note_tables(self._turn, facts, effect)
+            if self._reservation is not None:
+                self._reservation.excludes_readers |= streams
+                self._note_tables(self._reservation, facts, effect)
             position = ledger.add(self._work, max(effect, Effect.STATE) if streams else effect)
             earlier_error = self._scope.watch.error
             try:
@@ -201,22 +201,22 @@ class Guest(SharedConnection):
                 if commits_each_statement(self):
                     self._end(0)
 
-    def _note_tables(self, turn: Turn, facts: Statement, effect: Effect) -> None:
-        """Tell the turn on what a statement relies, and what it changes."""
-        if turn.is_overtaken(only_reads=effect is Effect.READ):
+    def _note_tables(self, reservation: Reservation, facts: Statement, effect: Effect) -> None:
+        """Tell the reservation on what a statement relies, and what it changes."""
+        if reservation.is_overtaken(only_reads=effect is Effect.READ):
             self._scope.fail(_OVERTAKEN)
         if effect is Effect.READ:
             if self._protects_reads():
-                turn.tables |= facts.tables
-                turn.excludes_readers = True
+                reservation.tables |= facts.tables
+                reservation.excludes_readers = True
             return
         is_opaque = effect is not facts.effect or effect in (Effect.STATE, Effect.UNKNOWN) or facts.verb == "call"
         if self._is_of_store or not (facts.tables or is_opaque):
             return
         tables = facts.tables | {EVERYTHING} if is_opaque else facts.tables
-        turn.tables |= tables
-        turn.is_exclusive = True
-        turn.note_change(tables)
+        reservation.tables |= tables
+        reservation.is_exclusive = True
+        reservation.note_change(tables)
 
     def _note_failure(self, error: BaseException, effect: Effect) -> None:
         """Postgres has aborted the transaction. It is made usable at once, because others may run before this guest
@@ -236,27 +236,27 @@ class Guest(SharedConnection):
             self._scope.fail(_AFTER_ERROR, self._error)
 
     @contextmanager
-    def _in_turn(self, only_reads: bool) -> Generator[None, None, None]:
+    def _reserved(self, only_reads: bool) -> Generator[None, None, None]:
         scope = self._scope
         was_busy = self._is_busy
         self._is_busy = True
         try:
-            if self._turn is None and not scope.is_in_statement():
-                self._turn = scope.take_turn(only_reads)
-                self._turn.owner = self._owner
+            if self._reservation is None and not scope.is_in_statement():
+                self._reservation = scope.reserve(only_reads)
+                self._reservation.owner = self._owner
             with scope.alone():
                 scope.before_statement()
                 yield
         finally:
             self._is_busy = was_busy
-            relies_on_reads = self._turn is not None and bool(self._turn.tables)
+            relies_on_reads = self._reservation is not None and bool(self._reservation.tables)
             if self._work.strongest is Effect.READ and not relies_on_reads and not was_busy:
-                self._end_turn()
+                self._end_reservation()
 
-    def _end_turn(self) -> None:
-        if self._turn is not None:
-            self._turn.end()
-            self._turn = None
+    def _end_reservation(self) -> None:
+        if self._reservation is not None:
+            self._reservation.end()
+            self._reservation = None
 
     # -- transactions
 
@@ -290,7 +290,7 @@ class Guest(SharedConnection):
             self._scope.admit()
             self._refuse_after_error()
         except BrokerRefused:
-            self._end_turn()  # SQLAlchemy does not roll back after a failed commit
+            self._end_reservation()  # SQLAlchemy does not roll back after a failed commit
             raise
         self._end(depth)
 
@@ -298,7 +298,11 @@ class Guest(SharedConnection):
         scope = self._scope
         if depth >= len(self._work.levels):
             scope.fail("a session rolls back to a savepoint that a commit has ended")
-        if self._turn is not None and self._turn.was_passed and self._work.levels[depth].first_write is not None:
+        if (
+            self._reservation is not None
+            and self._reservation.was_passed
+            and self._work.levels[depth].first_write is not None
+        ):
             scope.ledger.refuse(_OVERTAKEN, place=self._work.place)  # the other task may have relied on its rows
         try:
             if not scope.is_left_behind():
@@ -310,7 +314,7 @@ class Guest(SharedConnection):
             raise
         finally:
             if scope.is_left_behind():  # its writes are still there, so the ledger must keep it open
-                self._end_turn()
+                self._end_reservation()
             else:
                 self._end(depth)
 
@@ -319,8 +323,10 @@ class Guest(SharedConnection):
         self._scope.ledger.end(self._work, depth)
         if depth == 0:
             self._work = Work()
-            if self._turn is None or NAMED_LOCKS not in self._turn.tables:  # those can outlast a transaction
-                self._end_turn()
+            if (
+                self._reservation is None or NAMED_LOCKS not in self._reservation.tables
+            ):  # those can outlast a transaction
+                self._end_reservation()
 
     def close(self) -> None:
         """See `SharedConnection.close`."""
@@ -328,7 +334,7 @@ class Guest(SharedConnection):
             super().close()
         finally:
             self._scope.guests.discard(self)
-            self._end_turn()
+            self._end_reservation()
 
     def dismiss(self, failed: bool) -> None:
         """See `Scope.dismiss`."""
@@ -339,18 +345,18 @@ class Guest(SharedConnection):
                     self.session.rollback()
                 elif not self.session.in_nested_transaction():
                     transaction.close()
-        self._end_turn()
+        self._end_reservation()
 
 
 def _note_change_of_parameter(scope: Scope, facts: Statement) -> None:
     """The session parameter ends only with the handler, so it cannot keep others waiting. They can overtake it."""
-    turn = scope.turn_of_handler
-    turn.owner = scope.caller()
-    if turn.is_overtaken(only_reads=False):
+    reservation = scope.root_reservation
+    reservation.owner = scope.caller()
+    if reservation.is_overtaken(only_reads=False):
         scope.fail(_OVERTAKEN)
     if facts.effect is Effect.LOCK:
-        turn.tables |= facts.tables
-    turn.note_change(facts.tables)
+        reservation.tables |= facts.tables
+    reservation.note_change(facts.tables)
 
 
 def _level_in(option: object) -> str:

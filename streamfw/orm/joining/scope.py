@@ -27,7 +27,7 @@ from streamfw.vocabulary.middleware import Call
 
 from .ledger import Ledger
 from .listeners import LateListeners
-from .turns import Mutex, Turn
+from .turns import Mutex, Reservation
 
 __all__ = ["Scope", "current_scope", "let_take_turns"]
 
@@ -53,7 +53,7 @@ class _Visit(NamedTuple):
     """Where a task or thread stands in its scope. `call`: the position at which middleware has called it."""
 
     scope: Scope
-    turn: Turn
+    reservation: Reservation
     call: int
 
 
@@ -89,8 +89,8 @@ class Scope:
         self._loan = unit.loan
         self._loop = asyncio.get_running_loop()
         self._listeners = LateListeners()
-        self.turn_of_handler = Turn(self.blocking)
-        self._first_visit = _Visit(self, self.turn_of_handler, -1)
+        self.root_reservation = Reservation(self.blocking)
+        self._first_visit = _Visit(self, self.root_reservation, -1)
         self._undone_calls: list[range] = []
         self._mutex = Mutex(self.blocking)
         self._statement: object = None
@@ -187,16 +187,16 @@ class Scope:
         """Return whether the caller already has the connection, as a listener of a statement does."""
         return self._statement is _STATEMENT.get(self)
 
-    def take_turn(self, only_reads: bool) -> Turn:
+    def reserve(self, only_reads: bool) -> Reservation:
         """Wait until no guest of a concurrent task is in the middle of its writes."""
         if self.blocking and self.is_in_loop():
             self.fail(_BLOCKS_LOOP)
         self.admit()
         visit = self._visit()
-        turn = visit.turn.take(only_reads)
+        reservation = visit.reservation.take(only_reads)
         if current_scope() is self:
-            _VISIT.set(visit._replace(turn=turn))
-        return turn
+            _VISIT.set(visit._replace(reservation=reservation))
+        return reservation
 
     def fail(self, why: str, cause: BaseException | None = None) -> NoReturn:
         """Let the attempt fail, and raise the reason."""
@@ -214,10 +214,10 @@ class Scope:
 
     @contextmanager
     def as_handler(self, only_reads: bool = True) -> Generator[None, None, None]:
-        """Wait for a turn and for the connection, for a statement that belongs to no guest."""
+        """Wait for a reservation and for the connection, for a statement that belongs to no guest."""
         with ExitStack() as stack:
             if not self.is_in_statement():
-                stack.callback(self.take_turn(only_reads).end)
+                stack.callback(self.reserve(only_reads).end)
             stack.enter_context(self.alone())
             self.before_statement()
             yield
@@ -244,7 +244,7 @@ class Scope:
         """Await statements of streamfw, such as a publish, between those of the guests."""
         if not self.blocking or not self.is_in_loop() or self.is_in_statement():
             return await self.within(self.as_handler(), work)
-        await self._mutex.acquire_in_loop()  # the event loop cannot wait for the turn of a thread
+        await self._mutex.acquire_in_loop()  # the event loop cannot wait for the reservation of a thread
         with self._having_connection():
             self.before_statement()
             return await work()

@@ -2,13 +2,14 @@
 
 Theory of operation
     Guests share a connection, so the database does not isolate them: ``for update`` excludes none of them, and one's
-    rollback would undo another's writes. So a guest keeps its *turn* from its first write or lock until its commit or
-    rollback. The code that it calls meanwhile, and the tasks that it starts, take turns within that turn.
+    rollback would undo another's writes. So a guest *reserves* the connection from its first write or lock until its
+    commit or rollback. The code that it calls meanwhile, and the tasks that it starts, make nested reservations.
 
-    A holder may itself be waiting for the task that wants the turn. So after a while with the same holder, that task
-    *passes* it, and goes on within its turn. If another task changes a table that the holder relies on, the holder is
-    *overtaken*. It may still commit, which is as if it had ended first. But a further write could lose an update, and
-    fails the attempt. So the speed of the machine can decide whether an attempt fails, but not what it stores.
+    A holder may itself be waiting for the task that wants the connection. So after a while with the same holder, that
+    task *passes* it, with a nested reservation. If another task changes a table that the holder relies on, the holder
+    is *overtaken*. It may still commit, but a further write could lose an update, and fails the attempt.
+
+    A task that passes can read the holder's uncommitted writes. So the clock can decide what is stored.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from typing import Final
 
 from sqlalchemy import util
 
-__all__ = ["EVERYTHING", "Mutex", "Turn"]
+__all__ = ["EVERYTHING", "Mutex", "Reservation"]
 
 PATIENCE = 1.0  # seconds
 PATIENCE_WITH_LOCKS = 10.0
@@ -60,19 +61,19 @@ class Mutex:
         return True
 
 
-class Turn:
-    """The right to use the connection, within the turn `outer`. The outermost turn is the handler's.
+class Reservation:
+    """The right to use the connection, nested in `outer`. The outermost reservation is the handler's.
 
     - `owner`: the task or thread of its guest. `tables`: those on which the guest relies.
     - `is_exclusive`: it has locks or settings, so a writer waits longer. `excludes_readers`: a reader does too.
     - `overtaken_on`: the tables that another task has changed since.
     """
 
-    def __init__(self, blocking: bool, outer: Turn | None = None) -> None:
+    def __init__(self, blocking: bool, outer: Reservation | None = None) -> None:
         self._blocking = blocking
         self._outer = outer
         self._line = Mutex(blocking)
-        self._holder: Turn | None = None
+        self._holder: Reservation | None = None
         self._thread = threading.get_ident()
         self._task = None if blocking else asyncio.current_task()
         self._is_over = False
@@ -84,8 +85,8 @@ class Turn:
         self.excludes_readers = False
         self.was_passed = False
 
-    def take(self, only_reads: bool) -> Turn:
-        """Wait for a turn within this one."""
+    def take(self, only_reads: bool) -> Reservation:
+        """Wait for a reservation within this one."""
         waited = 0.0
         while True:
             if self._outer is not None and self._outer._holder is not self:  # it has been given on
@@ -95,7 +96,7 @@ class Turn:
                 return holder.take(only_reads)
             if self._line.acquire(PATIENCE):
                 if self._outer is None or self._outer._holder is self:
-                    self._holder = Turn(self._blocking, self)
+                    self._holder = Reservation(self._blocking, self)
                     return self._holder
                 self._line.release()
             elif holder is not None and holder is self._holder:
@@ -105,7 +106,7 @@ class Turn:
                 waited = 0.0
 
     def note_change(self, tables: Set[str]) -> None:
-        """Overtake the other tasks' turns around and within this one, if they rely on these tables."""
+        """Overtake the other tasks' reservations around and within this one, if they rely on these tables."""
         for holder in self._overlapping():
             if holder.owner == self.owner or not holder.tables:
                 continue
@@ -117,10 +118,10 @@ class Turn:
 
     def is_overtaken(self, only_reads: bool) -> bool:
         """Return whether the owner must not go on. It may lock with one session, and write with another."""
-        own = [self, *(turn for turn in self._overlapping() if turn.owner == self.owner and not turn._is_over)]
-        return any(EVERYTHING in turn.overtaken_on if only_reads else turn.overtaken_on for turn in own)
+        own = [self, *(held for held in self._overlapping() if held.owner == self.owner and not held._is_over)]
+        return any(EVERYTHING in held.overtaken_on if only_reads else held.overtaken_on for held in own)
 
-    def _overlapping(self) -> Iterator[Turn]:
+    def _overlapping(self) -> Iterator[Reservation]:
         outer = self._outer
         while outer is not None:
             yield outer
@@ -131,7 +132,7 @@ class Turn:
             inner = inner._holder
 
     def end(self) -> None:
-        """Give the turn to the next in line, as soon as the turn within it has ended too."""
+        """Give the connection to the next in line, as soon as the reservation within it has ended too."""
         self._is_over = True
         outer = self._outer
         if outer is None or self._holder is not None or outer._holder is not self:
@@ -142,7 +143,7 @@ class Turn:
             outer.end()
 
     def _lets_in(self, only_reads: bool) -> bool:
-        if self._is_of_caller():  # it has taken the turn in a copy of its context
+        if self._is_of_caller():  # it has taken the reservation in a copy of its context
             return True
         # Before Python 3.12, `wait_for` runs a statement in a task of its own.
         task_has_ended = self._task is not None and self._task.done()

@@ -5,20 +5,20 @@ import asyncio
 import pytest
 from sqlalchemy.util import greenlet_spawn
 
-from streamfw.orm.joining.turns import Mutex, Turn
+from streamfw.orm.joining.turns import Mutex, Reservation
 from tests.virtual_time import elapsed
 
 
-def take_in_task(turn, only_reads=False):
-    return asyncio.create_task(greenlet_spawn(turn.take, only_reads))
+def take_in_task(reservation, only_reads=False):
+    return asyncio.create_task(greenlet_spawn(reservation.take, only_reads))
 
 
 def nested(owners):
-    turns = [Turn(blocking=True)]
+    reservations = [Reservation(blocking=True)]
     for owner in owners:
-        turns.append(turns[0].take(only_reads=False))
-        turns[-1].owner = owner
-    return turns[1:]
+        reservations.append(reservations[0].take(only_reads=False))
+        reservations[-1].owner = owner
+    return reservations[1:]
 
 
 @pytest.mark.parametrize(
@@ -35,7 +35,7 @@ def nested(owners):
 )
 @pytest.mark.virtual_time
 async def test_a_holder_is_passed_after_a_wait(facts, waits):
-    handler = Turn(blocking=False)
+    handler = Reservation(blocking=False)
     holder = await (take_in_task(handler) if "task_ended" in facts else greenlet_spawn(handler.take, False))
     holder.is_exclusive = "locks" in facts
     holder.excludes_readers = "streams" in facts
@@ -48,14 +48,14 @@ async def test_a_holder_is_passed_after_a_wait(facts, waits):
 @pytest.mark.virtual_time
 async def test_tasks_in_a_moving_line_pass_nobody(within_ended_turn):
     async def session(around):
-        turn = await greenlet_spawn(around.take, False)
-        turn.is_exclusive = True
+        reservation = await greenlet_spawn(around.take, False)
+        reservation.is_exclusive = True
         await asyncio.sleep(7.3)
-        turn.end()
-        turn.end()
+        reservation.end()
+        reservation.end()
         return elapsed()
 
-    handler = Turn(blocking=False)
+    handler = Reservation(blocking=False)
     outer = await greenlet_spawn(handler.take, False)
     sessions = asyncio.gather(*(session(outer) for _ in range(3)))
     await asyncio.sleep(0.5)
@@ -68,7 +68,7 @@ async def test_tasks_in_a_moving_line_pass_nobody(within_ended_turn):
 
 @pytest.mark.virtual_time
 async def test_a_turn_lasts_until_the_one_within_it_has_ended():
-    handler = Turn(blocking=False)
+    handler = Reservation(blocking=False)
     for seconds in 0.2, 0.6:
         asyncio.get_running_loop().call_later(seconds, (await greenlet_spawn(handler.take, False)).end)
     await take_in_task(handler)
@@ -88,21 +88,21 @@ async def test_a_turn_lasts_until_the_one_within_it_has_ended():
     ],
 )
 def test_what_an_overtaken_task_may_not_do(relies_on, changes, passed, refused, holder_at, writer_at):
-    turns = nested("xyz")
-    holder = turns[holder_at]
+    reservations = nested("xyz")
+    holder = reservations[holder_at]
     holder.tables = set(relies_on)
-    turns[0].was_passed = passed
-    turns[writer_at].note_change(set(changes))
+    reservations[0].was_passed = passed
+    reservations[writer_at].note_change(set(changes))
     assert (holder.is_overtaken(True), holder.is_overtaken(False)) == ("read" in refused, "write" in refused)
 
 
 def test_a_task_is_overtaken_in_all_its_sessions_and_only_by_others():
-    locking, other, writing = turns = nested("xyx")
+    locking, other, writing = reservations = nested("xyx")
     locking.tables = {"a"}
     writing.note_change({"a"})
     assert not locking.is_overtaken(False)
     other.note_change({"a"})
-    assert [turn.is_overtaken(False) for turn in turns] == [True, False, True]
+    assert [reservation.is_overtaken(False) for reservation in reservations] == [True, False, True]
     locking.end()
     assert not writing.is_overtaken(False)
 
