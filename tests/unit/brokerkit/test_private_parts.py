@@ -231,6 +231,40 @@ with SyncTestApp(App(sell)) as test:
     test.publish("orders", 1)
     test.settle()
 """
+JOINED = """
+from sqlalchemy import create_engine, text
+from sqlalchemy.orm import sessionmaker
+from streamfw import App, subscriber
+from streamfw.orm.sqlalchemy import Sessions
+from streamfw.testing import SyncTestApp
+
+maker = sessionmaker(create_engine({url!r}))
+
+@subscriber("orders", transactional=True)
+def sell(order: int) -> None:
+    with maker.begin() as session:
+        print(session.scalar(text("select 'it has joined'")))
+
+with SyncTestApp(App(sell, components=[Sessions(maker, join=True)])) as test:
+    test.publish("orders", 1)
+    test.settle()
+"""
+DISHKA = """
+from dishka import make_async_container
+from streamfw import App, Message, subscriber
+from streamfw.integrations.dishka import FromDishka, MessageProvider, setup_dishka
+from streamfw.testing import SyncTestApp
+
+@subscriber("orders")
+async def sell(order: int, messages: FromDishka[list[Message]]) -> None:
+    print("it has published")
+
+app = App(sell)
+setup_dishka(make_async_container(MessageProvider()), app)
+with SyncTestApp(app) as test:
+    test.publish("orders", 1)
+    test.settle()
+"""
 POSTGRES, SQLITE = "postgres://127.0.0.1:1/shop", "sqlite:///shop.db"  # a build does not connect
 REFUSED, WARNED, WARNED_THEN_REFUSED = (1, False), (0, True), (1, True)
 
@@ -248,6 +282,8 @@ def repetition(*values):
         ("aiosqlite", "_conn", CALLER, WARNED_THEN_REFUSED),
         repetition("aiosqlite", "_conn", SESSION.format(url=SQLITE), REFUSED),
         repetition("SQLAlchemy", "await_only", SESSION.format(url=SQLITE), REFUSED),
+        repetition("SQLAlchemy", "_is_server_side", JOINED.format(url="mysql+pymysql://127.0.0.1:1/shop"), REFUSED),
+        repetition("dishka", "parent_container", DISHKA, WARNED),
         repetition("psycopg", "_autocommit", BLOCKING_SESSION.format(url=POSTGRES), REFUSED),
         repetition("Django", "run_on_commit", DJANGO, REFUSED),
         repetition("Django", "_from_testcase", DJANGO, REFUSED),
@@ -266,6 +302,12 @@ def test_an_app_on_a_library_without_a_name(tmp_path, library, name, program, en
     told = rf"{library} {re.escape(version(library))} lacks [\w.]+\.{name}, so .+: pip install '{library}==\d"
     assert re.search(told, output), output
     assert "AttributeError" not in output
+
+
+@pytest.mark.slow
+def test_only_mysql_needs_the_names_of_streamed_results(tmp_path):
+    renamed(tmp_path, "sqlalchemy", "_is_server_side")
+    assert run(tmp_path, JOINED.format(url=SQLITE)) == (0, "it has joined\n")
 
 
 @pytest.mark.long
