@@ -9,7 +9,7 @@ from sqlalchemy import Connection, Dialect
 
 from .effects import Effect, Statement
 
-__all__ = ["effect_on", "forget_functions"]
+__all__ = ["effect_on", "forget_functions", "writers_in"]
 
 # Postgres lets only volatile functions write. Of those in C, such as random(), hardly any does.
 _POSTGRES: Final = """select lower(p.proname) from pg_catalog.pg_proc p
@@ -34,6 +34,12 @@ def effect_on(connection: Connection, statement: Statement) -> Effect:
         writers = _writers_among(connection, new)
         known.update({name: name in writers for name in new})
     return Effect.WRITE if any(known[name] for name in statement.calls) else statement.effect
+
+
+def writers_in(dialect: Dialect, statement: Statement) -> set[str]:
+    """Return the functions for which `effect_on` has counted a query as a write."""
+    known = _may_write.get(dialect, {})
+    return {name for name in statement.calls if known.get(name)}
 
 
 def forget_functions(dialect: Dialect) -> None:

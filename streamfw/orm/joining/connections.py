@@ -4,17 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextlib import contextmanager, suppress
-from functools import cache, partial, wraps
-from typing import Any, Final, TypeVar
+from functools import cache, cached_property, partial, wraps
+from typing import Any, Final, TypeVar, cast
 
 from sqlalchemy import Connection, CursorResult, Engine, PoolProxiedConnection, RootTransaction, event
 from sqlalchemy.engine.interfaces import IsolationLevel
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
-from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
 from streamfw.brokerkit.private.sqlalchemy import (
     LentConnection,
     SharedConnection,
+    autobegin,
     commits_each_statement,
     connect_through_engine,
     has_unread_rows,
@@ -23,8 +24,8 @@ from streamfw.brokerkit.store.conflicts import is_conflict
 from streamfw.contracts.store.own_commits import without_commits
 from streamfw.errors import BrokerRefused
 from streamfw.orm.effects import NAMED_LOCKS, Effect, Statement, parsed
-from streamfw.orm.escapes import warn_in_handler
-from streamfw.orm.sqlalchemy_functions import effect_on, forget_functions
+from streamfw.orm.escapes import warn_in_handler, warn_once
+from streamfw.orm.sqlalchemy_functions import effect_on, forget_functions, writers_in
 
 from .ledger import Work
 from .scope import Scope, current_scope
@@ -43,6 +44,10 @@ _AFTER_ERROR: Final = (
     "a statement has failed, and its session went on without a rollback. Postgres discards that session's writes. Put "
     "what may fail inside session.begin_nested()"
 )
+_PASSED: Final = (
+    "a joined session has written here, and another task of its handler has stopped waiting for its commit. That task "
+    "can read the uncommitted rows. Commit the session before it waits for long"
+)
 
 
 class Host(LentConnection):
@@ -57,7 +62,9 @@ class Host(LentConnection):
             effect = effect_on(self, facts)
             if effect > Effect.READ:
                 _note_change_of_parameter(scope, facts)
+            scope.named_locks.before(facts)
             result = super()._execute_context(dialect, constructor, statement, *args, **more)
+            scope.named_locks.after(facts)
             if effect is Effect.READ:
                 scope.ledger.known_uses += 1
             _note_stream(scope, result)
@@ -74,6 +81,19 @@ class Host(LentConnection):
             return work()
 
         return await scope.for_store(counted)
+
+
+class _WatchedConnection:
+    """Stands for a pooled connection, and calls `on_use` when a program reaches for the driver behind it."""
+
+    def __init__(self, pooled: PoolProxiedConnection, on_use: Callable[[], None]) -> None:
+        self._pooled = pooled
+        self._on_use = on_use
+
+    def __getattr__(self, name: str) -> object:
+        if name not in ("info", "record_info", "is_valid", "is_detached"):
+            self._on_use()
+        return getattr(self._pooled, name)
 
 
 class Guest(SharedConnection):
@@ -94,6 +114,7 @@ class Guest(SharedConnection):
         self._is_busy = False
         self._is_of_store = False
         self._is_beginning = False
+        self._pooled = super().connection
         if engine is not scope.host.engine:
             self.check_options(engine.get_execution_options())
         scope.guests.add(self)
@@ -101,6 +122,12 @@ class Guest(SharedConnection):
     def has_written(self) -> bool:
         """See `Work.has_written`."""
         return self._work.has_written
+
+    def note_session(self, session: Session) -> None:
+        """Note a session that uses it. A plugin may bind a further one to the connection of the first."""
+        if self.session is None or not self.session.in_transaction():
+            self.session = session
+        self._scope.note_session(session)
 
     def check_options(self, options: Mapping[str, object]) -> None:
         """Refuse a stricter isolation than the transaction has."""
@@ -126,17 +153,25 @@ class Guest(SharedConnection):
 
     @property
     def connection(self) -> PoolProxiedConnection:
-        """The driver's connection. If a program takes it, as for ``COPY``, the ledger cannot follow."""
+        """The driver's connection. Plugins compare those of all handlers, which is no use of it."""
+        if self._scope.is_in_statement() or self._is_beginning:
+            return super().connection
+        return cast(PoolProxiedConnection, self._watched)
+
+    @cached_property
+    def _watched(self) -> _WatchedConnection:
+        return _WatchedConnection(self._pooled, self._note_use_of_driver)
+
+    def _note_use_of_driver(self) -> None:
+        """The ledger cannot follow what a program sends there, such as ``COPY``."""
         scope = self._scope
-        if not scope.is_in_statement() and not self._is_beginning:
-            scope.admit()
-            scope.ledger.is_unwatched = True
-            if not self.in_transaction():
-                if self.dialect.driver == "asyncpg":  # its statements would commit by themselves
-                    return super().connection
-                self.begin()
-            scope.ledger.add(self._work, Effect.UNKNOWN)
-        return super().connection
+        scope.admit()
+        scope.ledger.is_unwatched = True
+        if not self.in_transaction():
+            if self.closed or self.dialect.driver == "asyncpg":  # its statements would commit by themselves
+                return
+            self.begin()
+        scope.ledger.add(self._work, Effect.UNKNOWN)
 
     # -- statements
 
@@ -152,8 +187,10 @@ class Guest(SharedConnection):
         ledger = self._scope.ledger
         with self._statement(facts, streams) as position:
             ledger.known_uses += 1
+            self._scope.named_locks.before(facts)
             with self._scope.watch.statement(sql):
                 result = Connection._execute_context(self, dialect, constructor, statement, *args, **more)
+            self._scope.named_locks.after(facts)
             _note_stream(self._scope, result)
             if _has_changed_nothing(facts, sql, result):
                 ledger.note_no_write(self._work, position)
@@ -184,6 +221,8 @@ class Guest(SharedConnection):
             if facts.effect > Effect.READ or self.dialect.name != "sqlite":
                 ledger.prepare(self._work)
             effect = effect_on(self, facts)
+            if effect is not facts.effect:
+                self._work.functions |= writers_in(self.dialect, facts)
             if self._reservation is not None:
                 self._reservation.excludes_readers |= streams
                 self._note_tables(self._reservation, facts, effect)
@@ -242,8 +281,8 @@ class Guest(SharedConnection):
         self._is_busy = True
         try:
             if self._reservation is None and not scope.is_in_statement():
-                self._reservation = scope.reserve(only_reads)
-                self._reservation.owner = self._owner
+                self._reservation = scope.reserve(only_reads, self._owner)
+                self._reservation.on_pass = self._warn_if_written
             with scope.alone():
                 scope.before_statement()
                 yield
@@ -252,6 +291,11 @@ class Guest(SharedConnection):
             relies_on_reads = self._reservation is not None and bool(self._reservation.tables)
             if self._work.strongest is Effect.READ and not relies_on_reads and not was_busy:
                 self._end_reservation()
+
+    def _warn_if_written(self) -> None:
+        work = self._work
+        if work.has_written:
+            warn_once(work.place or "a handler", _PASSED)
 
     def _end_reservation(self) -> None:
         if self._reservation is not None:
@@ -303,7 +347,7 @@ class Guest(SharedConnection):
             and self._reservation.was_passed
             and self._work.levels[depth].first_write is not None
         ):
-            scope.ledger.refuse(_OVERTAKEN, place=self._work.place)  # the other task may have relied on its rows
+            scope.ledger.refuse(_OVERTAKEN, work=self._work)  # the other task may have relied on its rows
         try:
             if not scope.is_left_behind():
                 with scope.alone():
@@ -344,8 +388,26 @@ class Guest(SharedConnection):
                 if failed:
                     self.session.rollback()
                 elif not self.session.in_nested_transaction():
-                    transaction.close()
+                    self._leave_session(self.session, transaction)
         self._end_reservation()
+
+    def _leave_session(self, session: Session, transaction: SessionTransaction) -> None:
+        """Until the scope is over, a provider may yet commit the session's unflushed changes."""
+        if self._scope.is_over:
+            transaction.close()
+            return
+        if transaction.origin is SessionTransactionOrigin.BEGIN:
+            return  # a `with` block would skip the commit of a closed transaction
+        has_unflushed = _has_unflushed(session)
+        if has_unflushed or self._work.strongest is Effect.LOCK:
+            self._end(0)  # keeps the locks and settings for that commit
+        transaction.close()
+        if has_unflushed:
+            autobegin(session)
+
+
+def _has_unflushed(session: Session) -> bool:
+    return bool(session.new or session.dirty or session.deleted)
 
 
 def _note_change_of_parameter(scope: Scope, facts: Statement) -> None:
@@ -395,6 +457,7 @@ def admit_guests() -> None:
     setattr(Engine, "raw_connection", warn_and_connect)  # noqa: B010
     event.listen(Session, "after_transaction_create", _leave_connection_of_test)
     event.listen(Session, "after_begin", _note_session)
+    event.listen(Session, "before_commit", _delay_listeners_of_empty_commit)
 
 
 def _scope_of(engine: Engine) -> Scope | None:
@@ -414,4 +477,14 @@ def _leave_connection_of_test(session: Session, transaction: SessionTransaction)
 
 def _note_session(session: Session, _: SessionTransaction, connection: Connection) -> None:
     if isinstance(connection, Guest):
-        connection.session = session
+        connection.note_session(session)
+
+
+def _delay_listeners_of_empty_commit(session: Session) -> None:
+    """No guest sees a commit without statements. Its listeners would find the events of the earlier commits."""
+    scope = current_scope()
+    if scope is None or not scope.listeners.are_waiting(session) or scope.is_left_behind():
+        return
+    has_guest = any(guest.session is session for guest in list(scope.guests))
+    if not has_guest and not _has_unflushed(session) and not session.in_nested_transaction():
+        scope.tell_listeners_later(session)

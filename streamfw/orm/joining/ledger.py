@@ -39,6 +39,10 @@ _LEFT_OPEN: Final = "a session has written, and was still open when its handler 
 _UNDONE: Final = (
     "a rollback to a savepoint has undone the writes of a joined session. Use that session's begin_nested()"
 )
+_THROUGH_FUNCTION: Final = (
+    "{}. The session's call of {} counts as a write. If that only reads, commit the session, or on Postgres declare "
+    "the function stable and restart the app"
+)
 
 
 class _Mark(NamedTuple):
@@ -62,6 +66,7 @@ class Work:
         self.strongest = Effect.READ
         self.changes = 0
         self.place: str | None = None  # of its first write
+        self.functions: set[str] = set()  # for which its queries count as writes
 
     @property
     def has_written(self) -> bool:
@@ -163,7 +168,7 @@ class Ledger:
             return
         if mark is None or self._harms_others(work, mark, has_written):
             if has_written:
-                self.refuse(_UNWATCHED if self.is_unwatched else _MIXED, self._watch.error, work.place)
+                self.refuse(_UNWATCHED if self.is_unwatched else _MIXED, self._watch.error, work)
             return
         try:
             self._send(f"rollback to savepoint {mark.savepoint.name}")
@@ -190,10 +195,12 @@ class Ledger:
         if self._refusal is not None and self._refusal.position >= position:
             self._refusal = None
 
-    def refuse(self, why: str, cause: BaseException | None = None, place: str | None = None) -> BrokerRefused:
+    def refuse(self, why: str, cause: BaseException | None = None, work: Work | None = None) -> BrokerRefused:
         """Let the attempt fail, even if the handler catches every error. Return the attempt's error."""
         if self._refusal is None:
-            place = place or user_place()
+            place = user_place() if work is None or work.place is None else work.place
+            if work is not None and work.functions:
+                why = _THROUGH_FUNCTION.format(why, ", ".join(f"{name}()" for name in sorted(work.functions)))
             text = why if place is None else f"{place}: {why}"
             self._refusal = _Refusal(self.new_position(), text, cause)
         return _failure(self._refusal.text)
@@ -207,7 +214,7 @@ class Ledger:
         """Raise `BrokerRefused` unless the transaction has exactly the writes that its guests have committed."""
         for work in self._open:
             if work.has_written:
-                self.refuse(_LEFT_OPEN, place=work.place)
+                self.refuse(_LEFT_OPEN, work=work)
         self.raise_refusal()
         if len(self._watch.undone) > self._known_rollbacks:
             writes = (entry.position for entry in self._entries if entry.effect >= Effect.UNKNOWN)

@@ -12,14 +12,17 @@ from streamfw.contracts.store.sql import Undo
 from streamfw.errors import BrokerRefused
 from streamfw.message import Message, MessageBatch
 from streamfw.orm.base import SESSION
-from streamfw.orm.sqlalchemy_loan import SessionLoan, binds_in
+from streamfw.orm.sqlalchemy_loan import Maker, SessionLoan, binds_in
 from streamfw.outcome.asking import as_success, reason_to_undo
 from streamfw.outcome.reading import MAY_SUCCEED
 from streamfw.unit_of_work import current_unit
 from streamfw.vocabulary.middleware import Call
 
 from .connections import Guest, Host
+from .listeners import LateListeners
+from .named_locks import NamedLocks
 from .scope import Scope, current_scope, let_take_turns
+from .stale import expire_in_this_thread
 
 if TYPE_CHECKING:  # it needs greenlet
     from sqlalchemy.ext.asyncio import AsyncConnection
@@ -32,22 +35,32 @@ _BLOCKING_DRIVER = (
 )
 
 
-def with_guests(call: Call, given: Message | MessageBatch) -> Awaitable[object]:
+def with_guests(call: Call, delay_listeners: bool | None, given: Message | MessageBatch) -> Awaitable[object]:
     """Make the call of a handler and its middleware in a new scope."""
     unit = current_unit()
     assert unit is not None
-    assert isinstance(unit.loan, JoiningLoan)
-    if not unit.loan.has_had_scope:  # a shared transaction has several
-        unit.loan.has_had_scope = True
+    loan = unit.loan
+    assert isinstance(loan, JoiningLoan)
+    if loan.listeners is None:  # a shared transaction has several scopes
+        loan.listeners = LateListeners(delay_listeners)
         let_take_turns(unit)
-    return Scope(unit, unit.loan._connection).run(call, given)
+    return Scope(unit, loan._connection, loan.listeners, loan.named_locks).run(call, given)
 
 
 class JoiningLoan(SessionLoan):
     """A loan whose connection is the host of guests."""
 
     _connection_class = Host
-    has_had_scope = False
+    listeners: LateListeners | None = None
+
+    def __init__(self, maker: Maker, blocking: bool) -> None:
+        super().__init__(maker, blocking)
+        self.named_locks = NamedLocks()
+
+    async def end(self, commit: bool) -> None:
+        """See `Loan.end`. A connection that may hold a lock is closed, because the pool would keep that lock."""
+        self.lost |= self.named_locks.may_remain(commit)
+        await super().end(commit)
 
     def open_within(self, connection: Connection) -> None:
         """See `SessionLoan.open_within`. The ledger must see each statement on the test's connection."""
@@ -97,6 +110,7 @@ class JoiningLoan(SessionLoan):
 
 def _in_thread(scope: Scope, call: Callable[[], object]) -> object:
     """Call a `def` handler. Its thread, and so a scoped session, may serve another message before the scope ends."""
+    expire_in_this_thread()
     since = scope.watch.uses
     failed = True
     try:

@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import partial
 from typing import Final, NamedTuple, NoReturn, Protocol, TypeVar
+from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, util
 from sqlalchemy.orm import Session
@@ -27,6 +28,8 @@ from streamfw.vocabulary.middleware import Call
 
 from .ledger import Ledger
 from .listeners import LateListeners
+from .named_locks import NamedLocks
+from .stale import expire_if_stale, expire_in_this_thread, mark_stale, moment
 from .turns import Mutex, Reservation
 
 __all__ = ["Scope", "current_scope", "let_take_turns"]
@@ -34,7 +37,8 @@ __all__ = ["Scope", "current_scope", "let_take_turns"]
 T = TypeVar("T")
 _BLOCKS_LOOP: Final = (
     "a blocking session would stop the event loop, which the transactions of other handlers need to release their "
-    "locks: write the handler with `def`, or use the session in asyncio.to_thread(..)"
+    "locks: write the handler with `def`, or use the session in asyncio.to_thread(..). If a provider or middleware "
+    "commits the session, flush it in the handler"
 )
 _STREAMING: Final = "MySQL runs no other statement while a joined session streams its rows. Read them all first"
 
@@ -43,6 +47,7 @@ class Member(Protocol):
     """See `Guest`."""
 
     position: int
+    session: Session | None
 
     def dismiss(self, failed: bool) -> None: ...
 
@@ -55,6 +60,13 @@ class _Visit(NamedTuple):
     scope: Scope
     reservation: Reservation
     call: int
+
+
+class _Use(NamedTuple):
+    """Where and when a session has begun its latest transaction."""
+
+    thread: int
+    position: int
 
 
 _VISIT: Final[ContextVar[_Visit]] = ContextVar("streamfw_visit")
@@ -74,9 +86,10 @@ class Scope:
 
     - `guests`: those that are not closed.
     - `is_streaming`: returns whether a result still occupies the connection.
+    - `began`: the `moment` of its start, or of the latest repetition of its handler.
     """
 
-    def __init__(self, unit: UnitOfWork, host: Connection) -> None:
+    def __init__(self, unit: UnitOfWork, host: Connection, listeners: LateListeners, named_locks: NamedLocks) -> None:
         assert unit.loan is not None
         self.unit = unit
         self.host = host
@@ -88,7 +101,10 @@ class Scope:
         self.blocking = not host.dialect.is_async
         self._loan = unit.loan
         self._loop = asyncio.get_running_loop()
-        self._listeners = LateListeners()
+        self.listeners = listeners
+        self.named_locks = named_locks
+        self.began = moment()
+        self._sessions: WeakKeyDictionary[Session, _Use] = WeakKeyDictionary()
         self.root_reservation = Reservation(self.blocking)
         self._first_visit = _Visit(self, self.root_reservation, -1)
         self._undone_calls: list[range] = []
@@ -99,6 +115,7 @@ class Scope:
 
     async def run(self, call: Call, given: Message | MessageBatch) -> object:
         """Make the call. Raises `BrokerRefused` instead of a success whose writes are not what its sessions meant."""
+        expire_in_this_thread()
         token = _VISIT.set(self._first_visit)
         succeeded = False
         try:
@@ -118,6 +135,8 @@ class Scope:
             self.is_over = True
             self._loan.lost |= self._mutex.locked()
             _VISIT.reset(token)
+            if self._sessions:
+                self.watch.steps.append((None, self._mark_sessions_stale))
             if self.guests:
                 await self._run(partial(self.dismiss, failed=not succeeded))
 
@@ -134,6 +153,16 @@ class Scope:
             if guest.position >= since and (failed or not guest.has_written()):
                 guest.dismiss(failed)
 
+    def note_session(self, session: Session) -> None:
+        """Note that the calling thread uses a session in this transaction."""
+        self._sessions[session] = _Use(threading.get_ident(), self.watch.uses)
+
+    def _mark_sessions_stale(self, since: int = 0) -> None:
+        for reference in self._sessions.keyrefs():  # a copy, because a thread may still add one
+            session = reference()
+            if session is not None and session.identity_map and self._sessions[session].position > since:
+                mark_stale(session, self._sessions[session].thread, _before_read_of_stale)
+
     def begin_call(self) -> Callable[[], Awaitable[None]]:
         """See `Loan._begin_call`."""
         position = self.ledger.new_position()
@@ -146,12 +175,15 @@ class Scope:
             self._mutex.release()
             self.ledger.forgive(position)
             await self._run(partial(self.dismiss, failed=True, since=position))
+            self._mark_sessions_stale(since=position)
+            self.began = moment()
+            expire_in_this_thread()
 
         return forget
 
     def tell_listeners_later(self, session: Session) -> None:
         """Turn the ``after_commit`` listeners of the running commit into a step."""
-        if (tell := self._listeners.withhold(session)) is None:
+        if (tell := self.listeners.withhold(session, self.blocking)) is None:
             return
         context = context_after_commit()
         self.ledger.known_uses += 1
@@ -187,13 +219,15 @@ class Scope:
         """Return whether the caller already has the connection, as a listener of a statement does."""
         return self._statement is _STATEMENT.get(self)
 
-    def reserve(self, only_reads: bool) -> Reservation:
+    def reserve(self, only_reads: bool, owner: object) -> Reservation:
         """Wait until no guest of a concurrent task is in the middle of its writes."""
         if self.blocking and self.is_in_loop():
             self.fail(_BLOCKS_LOOP)
         self.admit()
         visit = self._visit()
         reservation = visit.reservation.take(only_reads)
+        reservation.owner = owner
+        reservation.tell_passed()
         if current_scope() is self:
             _VISIT.set(visit._replace(reservation=reservation))
         return reservation
@@ -217,7 +251,7 @@ class Scope:
         """Wait for a reservation and for the connection, for a statement that belongs to no guest."""
         with ExitStack() as stack:
             if not self.is_in_statement():
-                stack.callback(self.reserve(only_reads).end)
+                stack.callback(self.reserve(only_reads, self.caller()).end)
             stack.enter_context(self.alone())
             self.before_statement()
             yield
@@ -271,6 +305,13 @@ class Scope:
         if self.unit._cheap_savepoints:  # no store has sent BEGIN
             lock_on_sqlite(self.host)
         self.host.exec_driver_sql(sql)
+
+
+def _before_read_of_stale(session: Session) -> None:
+    if (scope := current_scope()) is not None:
+        expire_if_stale(session, scope.began)
+    elif not session.in_transaction():
+        expire_if_stale(session, moment())
 
 
 def let_take_turns(unit: UnitOfWork) -> None:

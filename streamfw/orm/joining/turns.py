@@ -9,14 +9,15 @@ Theory of operation
     task *passes* it, with a nested reservation. If another task changes a table that the holder relies on, the holder
     is *overtaken*. It may still commit, but a further write could lose an update, and fails the attempt.
 
-    A task that passes can read the holder's uncommitted writes. So the clock can decide what is stored.
+    A task that passes can read the holder's uncommitted writes. So the clock can decide what is stored, and the
+    holder's guest warns of that.
 """
 
 from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Iterator, Set
+from collections.abc import Callable, Iterator, Set
 from typing import Final
 
 from sqlalchemy import util
@@ -67,6 +68,7 @@ class Reservation:
     - `owner`: the task or thread of its guest. `tables`: those on which the guest relies.
     - `is_exclusive`: it has locks or settings, so a writer waits longer. `excludes_readers`: a reader does too.
     - `overtaken_on`: the tables that another task has changed since.
+    - `on_pass`: called when a task that has passed it gets the connection.
     """
 
     def __init__(self, blocking: bool, outer: Reservation | None = None) -> None:
@@ -84,6 +86,7 @@ class Reservation:
         self.is_exclusive = False
         self.excludes_readers = False
         self.was_passed = False
+        self.on_pass: Callable[[], None] | None = None
 
     def take(self, only_reads: bool) -> Reservation:
         """Wait for a reservation within this one."""
@@ -104,6 +107,12 @@ class Reservation:
                 holder._waited = max(holder._waited, waited)
             else:
                 waited = 0.0
+
+    def tell_passed(self) -> None:
+        """Call `on_pass` of the other tasks' reservations that this one has passed."""
+        for holder in self._overlapping():
+            if holder.was_passed and holder.on_pass is not None and holder.owner != self.owner:
+                holder.on_pass()
 
     def note_change(self, tables: Set[str]) -> None:
         """Overtake the other tasks' reservations around and within this one, if they rely on these tables."""
@@ -134,6 +143,7 @@ class Reservation:
     def end(self) -> None:
         """Give the connection to the next in line, as soon as the reservation within it has ended too."""
         self._is_over = True
+        self.on_pass = None
         outer = self._outer
         if outer is None or self._holder is not None or outer._holder is not self:
             return

@@ -1,0 +1,170 @@
+"""When the ``after_commit`` listeners of joined sessions run, and what they find."""
+
+import tracemalloc
+from dataclasses import dataclass
+
+import pytest
+from sqlalchemy import ForeignKey, event, text
+from sqlalchemy.orm import (
+    DeclarativeBase,
+    DynamicMapped,
+    Mapped,
+    Session,
+    WriteOnlyMapped,
+    attribute_keyed_dict,
+    composite,
+    mapped_column,
+    relationship,
+    sessionmaker,
+)
+
+from streamfw import App, SharedCommit, subscriber
+from streamfw.orm.sqlalchemy import Sessions
+
+from .sites import Sale
+from .test_joined_losses import blocking_maker  # noqa: F401
+from .test_joined_neighbours import ONCE
+from .test_joined_sessions import maker, on, sales  # noqa: F401
+
+# ruff: noqa: F811
+
+
+@on("sqlite")
+@pytest.mark.parametrize("delays", [None, True, False])
+async def test_the_order_of_listeners_is_chosen_or_warned_of(site, blocking_maker, delays, caplog, monkeypatch):
+    monkeypatch.setattr("streamfw.orm.escapes._warned", set())
+    heard = []
+
+    def keep_files(session):
+        heard.append("commit")
+
+    def send_mail(**_): ...
+
+    @subscriber("orders", transactional=True, workers=1)
+    def handler(n: int):
+        with blocking_maker() as session:
+            event.listen(session, "after_commit", send_mail, named=True)
+            for end in session.commit, session.rollback:
+                session.execute(text("select 1"))
+                end()
+
+    event.listen(blocking_maker, "after_commit", keep_files)
+    event.listen(blocking_maker, "after_rollback", lambda _: heard.append("rollback"))
+    components = [Sessions(blocking_maker, join=True, delay_listeners=delays)]
+    await site.handled(App(handler, broker=site.url, components=components), [1, 2])
+    assert heard == (["commit", "rollback"] if delays is False else ["rollback", "commit"]) * 2
+    named = [said.split()[0].rpartition(".")[2] for said in caplog.messages if "delay_listeners" in said]
+    assert named == (["keep_files", "send_mail"] if delays is None else [])
+
+
+def test_a_choice_that_cannot_be_honoured_is_refused():
+    with pytest.raises(ValueError, match="pass join=True"):
+        Sessions(sessionmaker(), delay_listeners=True)
+    with pytest.raises(TypeError, match="True or False, not 'false'"):
+        Sessions(sessionmaker(), join=True, delay_listeners="false")
+
+
+@on("sqlite")
+async def test_a_late_listener_reads_models_with_any_kind_of_attribute(site, blocking_maker):
+    class Base(DeclarativeBase): ...
+
+    @dataclass
+    class Size:
+        words: int
+
+    class Note(Base):
+        __tablename__ = "note"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        post: Mapped[int] = mapped_column(ForeignKey("post.id"))
+
+    class Post(Base):
+        __tablename__ = "post"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        size: Mapped[Size] = composite(mapped_column("words"))
+        log: WriteOnlyMapped[Note] = relationship()
+        queried: DynamicMapped[Note] = relationship(overlaps="log")
+        by_id: Mapped[dict[int, Note]] = relationship(
+            collection_class=attribute_keyed_dict("id"), overlaps="log,queried"
+        )
+
+    def handler(n: int):
+        post = Post(id=n, size=Size(9), log=[Note(id=1)], queried=[Note(id=2)], by_id={3: Note(id=3)})
+        with blocking_maker.begin() as session:
+            session.add(post)
+            session.info["post"] = post
+
+    @event.listens_for(blocking_maker, "after_commit")
+    def index(session):
+        post = session.info["post"]
+        indexed.append((post.id, post.size, post.by_id[3].id))
+
+    indexed = []
+    Base.metadata.create_all(blocking_maker.kw["bind"])
+    await sales(site, blocking_maker, handler, **ONCE)
+    assert indexed == [(1, Size(9), 3)]
+
+
+@on("sqlite")
+@pytest.mark.parametrize("beside", ["an empty commit", "the session of a plugin"])
+async def test_no_listener_runs_early(site, blocking_maker, beside):
+    def handler(n: int):
+        with blocking_maker() as session:
+            session.add(Sale(id=n))
+            if beside == "an empty commit":
+                session.commit()
+            else:
+                Session(session.connection()).execute(text("select 1"))
+            session.commit()
+
+    seen = set()
+    event.listen(blocking_maker, "after_commit", lambda _: seen.add(len(site.sales())))
+    await sales(site, blocking_maker, handler)
+    assert seen == {1}
+
+
+@on("sqlite")
+async def test_an_async_session_joins_again_after_its_listener_has_loaded_a_row(site, maker):
+    async def handler(n: int):
+        assert not session.in_transaction()
+        session.info["sale"] = sale = Sale(id=n)
+        session.add(sale)
+        await session.commit()
+
+    told = []
+    async with maker() as session:
+        event.listen(session.sync_session, "after_commit", lambda session: told.append(session.info["sale"].id))
+        assert await sales(site, maker, handler, [1, 2], workers=1, **ONCE) == told == [1, 2]
+
+
+@on("sqlite")
+@pytest.mark.slow
+async def test_a_loop_of_commits_keeps_each_object_once(site, blocking_maker):
+    def handler(n: int):
+        with blocking_maker(expire_on_commit=False) as session:
+            session.add_all(kept := [Sale(id=number) for number in range(500)])
+            session.commit()
+            tracemalloc.start()
+            for _ in range(50):
+                session.connection()
+                session.commit()
+            bytes_per_object_and_commit.append(tracemalloc.get_traced_memory()[0] / len(kept) / 50)
+            tracemalloc.stop()
+
+    bytes_per_object_and_commit = []
+    event.listen(blocking_maker, "after_commit", lambda _: None)
+    await sales(site, blocking_maker, handler, **ONCE)
+    assert bytes_per_object_and_commit[0] < 30
+
+
+@on("sqlite")
+async def test_messages_that_share_a_commit_and_a_session_tell_each_event_once(site, maker):
+    async def handler(n: int):
+        session.info.setdefault("sold", []).append(n)
+        session.add(Sale(id=n))
+        await session.commit()
+
+    told = []
+    async with maker() as session:
+        event.listen(session.sync_session, "after_commit", lambda session: told.extend(session.info.pop("sold", [])))
+        await sales(site, maker, handler, range(8), workers=1, commit=SharedCommit(4, 600), **ONCE)
+    assert told == list(range(8))
