@@ -1,0 +1,73 @@
+"""The programs of `service_layer` with ``Sessions(join=True)``. The oracle is the same program without joining."""
+
+import itertools
+
+import pytest
+
+from streamfw import App, SharedCommit, subscriber
+from streamfw.integrations.dishka import setup_dishka
+from streamfw.orm.sqlalchemy import Sessions
+
+from .layered import maker_of
+from .service_layer import Service, balances, generated, open_accounts
+from .sites import AT_ONCE
+from .test_generated_layers import SEED, repeat
+
+WAYS = ["plain", "shared", "repeated"]
+CELLS = list(itertools.product(["sqlite", "postgres", "mysql"], ["def", "async", "to_thread"], WAYS, [False, True]))
+
+
+async def results(site, service, kind, components, **options):
+    """Return for each message its rows, and what its last call has read and told."""
+    numbers = range(len(service.programs))
+    open_accounts(site, [n * 100 + row for n in numbers for row in (0, 1)])
+    handler = subscriber("orders", backoff=AT_ONCE, attempts=2, **options)(service.handler(kind))
+    app = App(handler, broker=site.with_options(), components=components)
+    setup_dishka(service.container(), app)
+    await site.handled(app, numbers)
+    await service.close()
+    assert site.waiting("orders.dead") == []
+    stored = balances(site)
+    found = []
+    for n in numbers:
+        rows = {row: balance for row, balance in stored.items() if row // 100 == n}
+        call = (n, service.calls[n])
+        found.append({"rows": rows, "seen": service.seen[call], "told": service.told.pop(call, [])})
+    return found
+
+
+async def check(site, kind, way, delays, count):
+    programs = [generated(f"{SEED} {site.name} {kind} {way} {delays}", n) for n in range(count)]
+    isolation = {"isolation_level": "READ COMMITTED"} if site.name == "mysql" else {}  # all sessions share one snapshot
+    shares_sessions = kind == "async" or not delays  # a delayed listener must not meet the thread's next message
+    async with maker_of(site, kind != "async", max_overflow=-1, **isolation) as maker:
+        apart = Service(programs, maker.kw["bind"], False, shares_sessions)
+        expected = await results(site, apart, kind, [], workers=1)
+
+        joined = Service(programs, maker.kw["bind"], True, shares_sessions)
+        options = {
+            "middleware": [repeat, joined.middleware] if way == "repeated" else [joined.middleware],
+            "commit": SharedCommit(4, 600) if way == "shared" else None,
+        }
+        components = [Sessions(maker, join=True, delay_listeners=delays)]
+        found = await results(site, joined, kind, components, transactional=True, workers=2, **options)
+
+    for program, result, oracle in zip(programs, found, expected, strict=True):
+        if delays:  # the events of different sessions can change their order
+            result["told"].sort()
+            oracle["told"].sort()
+        assert result == oracle, f"TEST_SEED={SEED}: {program}"
+    if delays:  # only a session that survives can still have the events of a failed call in its `info`
+        assert [n for n, _ in joined.told if "scoped" not in dict(programs[n].parts)] == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("site", "kind", "way", "delays"), CELLS[::7], indirect=["site"])
+async def test_a_slice(site, kind, way, delays):
+    await check(site, kind, way, delays, 20)
+
+
+@pytest.mark.repetition
+@pytest.mark.parametrize(("site", "kind", "way", "delays"), CELLS, indirect=["site"])
+async def test_every_cell(site, kind, way, delays):
+    await check(site, kind, way, delays, 30)
