@@ -3,6 +3,8 @@
 placed --> paid --> shipped
   |          '----> refunding --> refunded      the stock service has failed for good
   '--> timed out --> refunding --> refunded     the payment has come after the deadline
+
+Each further payment for an order is refunded.
 """
 
 from collections.abc import AsyncIterator
@@ -58,6 +60,8 @@ async def accept_payment(checkout: Checkout) -> None:
         elif order.state == "timed out":
             order.state = "refunding"
             order.reason = "paid too late"
+            await app.publish("refunds", checkout, using=session)
+        else:  # The customer has paid again. The inbox has already skipped mere copies of the first payment.
             await app.publish("refunds", checkout, using=session)
 
 

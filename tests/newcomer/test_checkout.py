@@ -34,8 +34,12 @@ def test_one_command_prints_the_fates(run, tmp_path):
     assert "OutOfStock" in run("-m", "streamfw.cli", "dlq", "list", "reservations.dead")
 
     run("-m", "streamfw.cli", "dlq", "requeue", "reservations.dead", "--all")
+    second_payment = '{"order": 1, "item": "teapot", "cents": 2500, "pay_within": "PT1H"}'
+    run("-m", "streamfw.cli", "publish", "transfers", second_payment)
     assert "    5  shipped" in run("demo.py")
-    assert Site("sqlite", tmp_path / "payments.db").sql("select sum(cents) from bookings")[0][0] == 2 * 2500
+    payments = Site("sqlite", tmp_path / "payments.db")
+    assert len(payments.sql("select 1 from bookings where order_id = 1")) == 3
+    assert payments.sql("select sum(cents) from bookings")[0][0] == 2 * 2500
 
 
 @pytest.mark.parametrize("broker", ["sqlite", "postgres", "kafka", "rabbit"])

@@ -54,5 +54,8 @@ async def test_each_paid_order_is_shipped_or_refunded_once(kind, request, tmp_pa
         await asyncio.gather(app.publish_many("deadlines", list(range(30))), app.publish_many("paid", list(range(40))))
         await eventually(lambda: have_states(40, "shipped", "refunded"))
         await eventually(lambda: len({*shipped, *refunded}) == 40)
-    assert Counter([*set(shipped), *refunded]) == Counter(range(40))
+        for number in (31, 31, 33):  # a second payment for a shipped and for a refunded order; one notice comes twice
+            await app.publish("paid", number, message_id=f"second payment of {number}")
+        await eventually(lambda: refunded.count(33) == 2)
+    assert Counter([*set(shipped), *refunded]) == Counter([*range(40), 31, 33])
     assert {31, 32} <= set(shipped)
