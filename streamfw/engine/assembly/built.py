@@ -69,6 +69,7 @@ class BuiltSubscriber(msgspec.Struct, kw_only=True):
     - `from_store`: what the app's store supplies for it, of ``transaction``, ``schedule``, ``table``, ``limit``,
       ``rate`` and ``journal``.
     - `internal`: it is a relay.
+    - `letters_of`: the subscriber in whose ``on_dead_letter=`` it is.
     - `handlers`: its one handler, or its cases. Of a switch, `compiled` has only the components and pools of all cases.
 
     The subscription of a template has a `model` and `values`. Its `on_failure` gets the error that would end the app.
@@ -92,6 +93,7 @@ class BuiltSubscriber(msgspec.Struct, kw_only=True):
     paused_here: bool = False
     paused_everywhere: bool = False
     earlier: Counters = msgspec.field(default_factory=Counters)
+    letters_of: BuiltSubscriber | None = None
     model: BuiltSubscriber | None = None
     values: Mapping[str, str] = {}
     on_failure: Callable[[BaseException], None] | None = None
