@@ -24,7 +24,7 @@ from streamfw.contracts.store.marks import MarkId
 from streamfw.message import ORIGIN, ORIGIN_OFFSET, ORIGIN_PARTITION, Message
 from streamfw.message.delivery import Delivery
 
-__all__ = ["Scope"]
+__all__ = ["Scope", "failure_mark"]
 
 
 class Scope:
@@ -65,6 +65,14 @@ class Scope:
                 mark.copy_of = content
         mark.message_id, mark.keep = str(identity), self._keep
         return mark
+
+
+def failure_mark(mark: MarkId) -> MarkId:
+    """Return an id that counts as marked if a fan-out has written `mark` for a dead letter or a dropped message."""
+    failure = MarkId(f"{mark}#failed")
+    failure.message_id = mark.message_id
+    failure.tag = _tag(mark.tag, "failed")
+    return failure
 
 
 def _with_name(nameless: MarkId, name: str, latest: str | None) -> MarkId:

@@ -27,6 +27,7 @@ from functools import partial
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
+from streamfw.broker import Subscription
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.component import Component, UsingSubscriber
 from streamfw.contracts.slot import untimed
@@ -38,7 +39,7 @@ from streamfw.outcome import ACK, Retry
 from streamfw.unit_of_work import CURRENT_UNIT, add_step
 from streamfw.vocabulary.middleware import Call
 
-__all__ = ["PublishMarks", "Send", "new_stamp", "once_per_publish", "send_of"]
+__all__ = ["PublishMarks", "Send", "consumer_of_stamps", "new_stamp", "once_per_publish", "send_of"]
 
 logger = logging.getLogger("streamfw")
 _KEEP: Final = 7 * 24 * 3600.0  # seconds, as in an inbox; a relay that was killed may be away for days
@@ -154,6 +155,13 @@ def once_per_publish(call: Call, subscriber: UsingSubscriber, marks: Callable[[]
     return call_once
 
 
+def consumer_of_stamps(subscription: Subscription) -> str:
+    """Return the name under which a subscriber marks publishes."""
+    if isinstance(subscription.source, QueueTable):
+        return f"/{subscription.name}"  # all groups share the rows of such a table
+    return f"{subscription.group}/{subscription.name}"
+
+
 def _may_have_stamp(message: Message) -> bool:
     """Return False for most messages without a stamp. Their headers are not decoded."""
     raw = message.raw_headers
@@ -169,10 +177,7 @@ class _StampedCall:
         self._call = call
         self._store = store
         self._components = [one for one in subscriber.middleware if isinstance(one, Component)]
-        subscription = subscriber.subscription
-        self._consumer = f"{subscription.group}/{subscription.name}"
-        if isinstance(subscription.source, QueueTable):
-            self._consumer = f"/{subscription.name}"  # all groups share the rows of such a table
+        self._consumer = consumer_of_stamps(subscriber.subscription)
 
     async def call(self, given: Message | MessageBatch, messages: Sequence[Message]) -> object:
         """Mark the publishes of `messages`, and call the handler without the copies."""

@@ -190,9 +190,13 @@ ORIGIN_PARTITION: Final = "streamfw-origin-partition"
 """The header of a dead letter with the partition of its original in a log."""
 ORIGIN_OFFSET: Final = "streamfw-origin-offset"
 """The header of a dead letter with the offset of its original in a log."""
+ORIGIN_TIME: Final = "streamfw-origin-time"
+"""In a letter that waits for ``on_dead_letter=``: the timestamp of a message with `Delivery.timed_id`."""
+LETTER_HANDLER_FAILED: Final = "on_dead_letter failed"
+"""The beginning of the error of a letter for which that handler has given up."""
 DEAD_LETTER_HEADERS: Final = frozenset(
     {ERROR, ERROR_TYPE, ERROR_PLACE, TRACEBACK, ORIGIN, ORIGIN_GROUP, ORIGIN_ATTEMPT, ORIGIN_PARTITION, ORIGIN_OFFSET}
-) | {LETTER_TO}
+) | {LETTER_TO, ORIGIN_TIME}
 
 
 LAST_ERROR: Final = "streamfw-last-error"
@@ -233,8 +237,9 @@ def dead_letter_headers(
     told |= {**(place or {}), **(details or {})}
     if origin.startswith(ON_DEAD_LETTER) and ORIGIN in original:  # a letter that goes on keeps its error and origin
         told = {name: original[name] for name in original if name in DEAD_LETTER_HEADERS and name != LETTER_TO}
+        told.pop(ORIGIN_TIME, None)
         if reason:
-            told[ERROR] = f"on_dead_letter failed: {reason}. The message had failed: {told.get(ERROR, '')}"
+            told[ERROR] = f"{LETTER_HANDLER_FAILED}: {reason}. The message had failed: {told.get(ERROR, '')}"
     if target:
         told[LETTER_TO] = target
     # An error's text may contain invalid text, such as a surrogate from a file name. That must not fail here.

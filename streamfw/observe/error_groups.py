@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-from streamfw.message import ERROR_PLACE, ERROR_TYPE, Message
+from streamfw.message import ERROR_PLACE, ERROR_TYPE, LETTER_HANDLER_FAILED, Message
 
 from .messages import error_of, origin_of, text_of
 
@@ -40,9 +40,13 @@ def by_error(letters: Iterable[Message]) -> list[ErrorGroup]:
     """Group letters, the largest group first."""
     found: dict[tuple[str, str, str, str], list[Message]] = {}
     for letter in letters:
+        kind = text_of(letter, ERROR_TYPE)
         place = text_of(letter, ERROR_PLACE)
+        if error_of(letter).startswith(f"{LETTER_HANDLER_FAILED}: "):  # both headers describe the first failure
+            kind = LETTER_HANDLER_FAILED
+            place = ""
         pattern = "" if place else _VARYING.sub("…", error_of(letter)[:300])
-        found.setdefault((text_of(letter, ERROR_TYPE), place, pattern, origin_of(letter)), []).append(letter)
+        found.setdefault((kind, place, pattern, origin_of(letter)), []).append(letter)
     groups = [
         ErrorGroup(digest(kind, place, pattern, origin), kind, place, _common_error(some), origin, some)
         for (kind, place, pattern, origin), some in found.items()

@@ -50,7 +50,7 @@ class PostgresMarks(Marks):
     ) -> None:
         self._role, self._ready = role, ready
         self._renewing = renewing
-        names = ("ADD", "KNOWN", "TAKEN", "CLAIM", "FINISH", "RELEASE", "RENEW", "OWN", "PRUNE", "EXPIRE")
+        names = ("ADD", "KNOWN", "PROBE", "TAKEN", "CLAIM", "FINISH", "RELEASE", "RENEW", "OWN", "PRUNE", "EXPIRE")
         early = ("EARLY", "EARLY_PLAIN", "EARLY_SINGLE", "AFTER_ACK", "WITH_ACK", "INSERTED", "UNMARK")
         self._sql = {name: placed(getattr(InboxStatements, name), schema) for name in (*names, *early)}
         self._combined: dict[tuple[str, str], Combined[Wanted, float | None]] = {}
@@ -94,6 +94,22 @@ class PostgresMarks(Marks):
         wanted = list(dict.fromkeys(ids))
         found = await self._together("KNOWN", consumer)(_rows(consumer, wanted))
         return {one for one, known in zip(wanted, found, strict=True) if known}
+
+    async def _committed(self, consumer: str, ids: Sequence[str], unit: UnitOfWork) -> Collection[str]:
+        if not isinstance(unit, PostgresUnit):
+            return await self.known(consumer, ids)
+        await self._ready()
+        fetch = unit.link.fetch
+        message_ids = sorted({MarkId.of(one).message_id for one in ids})
+        try:
+            if inserted := [row[0] for row in await fetch(self._sql["PROBE"], consumer, message_ids)]:
+                await fetch(f"{self._sql['UNMARK']} returning 1", consumer, inserted)
+            if len(inserted) == len(message_ids):
+                return ()
+            found = await _answers(fetch, self._sql["KNOWN"], _rows(consumer, ids))
+        except DRIVER_ERRORS as error:
+            raise translated(error, "looking for a message in the inbox") from error
+        return {one for one, known in zip(ids, found, strict=True) if known}
 
     async def taken(self, consumer: str, owner: str, ids: Sequence[str]) -> Mapping[str, float]:
         """See `Marks.taken`."""

@@ -89,11 +89,15 @@ on conflict do nothing returning pg_catalog.set_config('lock_timeout', null, tru
     # exists to `ADD`. It stays plain, because some sessions plan it for each message.
     WITH_ACK = f"""{_MARK_OF_ACK}
 where coalesce((select 'true' from gone), '{LEASE_LOST}')::bool on conflict do nothing"""
-    # Both: $1 consumer, $2 ids.
+    # These three: $1 consumer, $2 ids.
     INSERTED = """
 select array(select message_id from {schema}.inbox
   where consumer = $1 and message_id = any($2::text[]) and xmin = pg_current_xact_id()::xid)"""
     UNMARK = "delete from {schema}.inbox where consumer = $1 and message_id = any($2::text[])"
+    # Only an insert can wait for a row that is not committed yet.
+    PROBE = """
+insert into {schema}.inbox (consumer, message_id, tags) select $1::text, unnest($2::text[]), array[]::bigint[]
+on conflict do nothing returning message_id"""
     KNOWN = f"""{_WANTED_UNSEEN}
 select w.c, w.i, {_HANDLED} from wanted w, {_FOUND}"""
     TAKEN = f"""{_WANTED_UNSEEN}

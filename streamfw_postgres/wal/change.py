@@ -52,6 +52,11 @@ class LogSource(msgspec.Struct, frozen=True, kw_only=True, repr_omit_defaults=Tr
         return 1
 
     @property
+    def _is_fan_out(self) -> bool:
+        """The readers of a fan-out have one publication, and a slot each."""
+        return self.slot is not None and self.publication not in (None, self.slot)
+
+    @property
     def spelling(self) -> str:
         """The class that the user has given the options to."""
         return type(self).__name__

@@ -209,8 +209,8 @@ class WalSource(Source, Followable):
             yield from islice(self._queue, self._due if self.feeds[0].following else None)
 
     def before_settling(self, message: Message, mark: Callable[[], Awaitable[bool]]) -> bool:
-        """See `Followable.before_settling`. The readers of a fan-out have one publication, and a slot each."""
-        if self._wal.slot is None or self._wal.publication in (None, self._wal.slot):
+        """See `Followable.before_settling`."""
+        if not self._wal._is_fan_out:
             return False
         if not isinstance(message, WalDelivery) or self.feeds[0].open.get(message.number) is not message:
             return False

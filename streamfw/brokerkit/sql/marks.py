@@ -81,6 +81,16 @@ class SqlMarks(Marks):
         marks = await self._database.read(lambda session: self._read(session, consumer, ids))
         return {one for one in ids if (mark := marks.get(_key(one))) and mark.covers(MarkId.of(one))}
 
+    async def _committed(self, consumer: str, ids: Sequence[str], unit: UnitOfWork) -> Collection[str]:
+        async def work(session: Session) -> set[str]:
+            marks = await self._locked(session, consumer, ids, await session.now())
+            rows = [(as_key(consumer), key) for key in marks]
+            await session.many(f"delete from streamfw_mark where {_ONE} and tags = '' and owner is null", rows)
+            return {one for one in ids if marks[_key(one)].covers(MarkId.of(one))}
+
+        run = unit.open.run if isinstance(unit, SqlUnit) else self._database.join
+        return await run(work)
+
     async def own(self, owner: str) -> None:
         """See `Marks.own`."""
         sql = "insert into streamfw_mark (consumer, message_id, tags, made, owner) values (?, ?, '', 0, ?) "

@@ -82,6 +82,10 @@ class Marks(ABC):
     async def known(self, consumer: str, ids: Sequence[str]) -> Collection[str]:
         """Return those of these messages that are marked as handled."""
 
+    async def _committed(self, consumer: str, ids: Sequence[str], unit: UnitOfWork) -> Collection[str]:
+        """Like `known`, but a database first waits in `unit` for transactions that have marked these messages."""
+        return await self.known(consumer, ids)
+
     async def taken(self, consumer: str, owner: str, ids: Sequence[str]) -> Mapping[str, float]:
         """Return what `claim` would, without claiming. Claims of others may be left out."""
         return dict.fromkeys(await self.known(consumer, ids), 0.0)

@@ -27,6 +27,7 @@ from functools import partial
 from streamfw.broker import UnitOfWork
 from streamfw.contracts.store.marks import MarkId
 from streamfw.inbox.after_verdict import Succeeded, open_verdict
+from streamfw.inbox.identity import failure_mark
 from streamfw.inbox.locks import IdLock
 from streamfw.message import Message, MessageBatch
 from streamfw.message.delivery import Delivery
@@ -89,3 +90,9 @@ class TransactionalMode(Mode):
     async def finish(self, lock: IdLock, succeeded: Succeeded) -> None:
         """Release the lock. The commit or the rollback has already decided about the marks."""
         await self.state.locks.release(lock)
+
+    async def mark_failed(self, identity: str) -> bool:
+        """Only in a fan-out; see `Mode.mark_failed`. A further tag tells this mark from that of a commit."""
+        if isinstance(identity, MarkId) and identity.former is None:
+            identity.former = failure_mark(identity).tag  # A store adds it only if the message has no mark yet.
+        return await super().mark_failed(identity)

@@ -505,7 +505,8 @@ def a_full_queue_makes_few_copies(case, ledger):
 def dead_letters_are_refunded_once(case, ledger):
     if not case.refunds:
         return
-    if passed := ledger.by_item("dead", MAIN).keys() - ledger.by_item("refunding").keys():
+    committed = ledger.by_item("effect").keys() if case.in_sql else set()
+    if passed := ledger.by_item("dead", MAIN).keys() - ledger.by_item("refunding").keys() - committed:
         yield f"{passed} were listed without a refund"
     for item, refunds in ledger.by_item("refunded").items():
         if refunds[1:] and case.in_sql and _exactly_once(case):

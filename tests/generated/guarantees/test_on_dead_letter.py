@@ -3,6 +3,7 @@
 from typing import Annotated, Any
 
 from streamfw import App, DeadLetter, Header, Message, Reject, Router, UnitConnection
+from streamfw.engine.runtime.calling.transaction import InTransaction
 from streamfw.unit_of_work import after_commit
 from tests.generated.combinations.ledger import Item
 from tests.helpers import eventually
@@ -126,3 +127,23 @@ async def test_a_deployed_subscriber_gains_and_loses_the_option(cell):
             await billing.listed(item)
     assert billing.refunds == [items[1]]
     assert (await cell.letters()).keys() == set(items)
+
+
+@cells(f"{EACH_BROKER} rabbit_classic-none postgres_rowlock-none postgres_wal-none shared_log-key rabbit_stream-none")
+async def test_a_timeout_behind_the_commit_brings_no_refund(cell, monkeypatch):
+    transact = InTransaction._transact
+
+    async def lose_the_answer(self, run, given):
+        result = await transact(self, run, given)
+        if not given.name.startswith("on-dead-letter."):
+            raise TimeoutError("no such card")
+        return result
+
+    monkeypatch.setattr(InTransaction, "_transact", lose_the_answer)
+    billing = Billing(cell)
+    async with billing.app(attempts=1).running() as app:
+        committed, failed = await cell.publish(cell.item("a", "pass"), cell.item("a"))
+        await billing.listed(failed)
+        if not app.build().subscribers[0].transaction.settles:
+            await billing.listed(committed)
+    assert set(billing.calls) == {failed}

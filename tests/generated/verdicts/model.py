@@ -113,6 +113,7 @@ class Model:
         self.waiting = dict.fromkeys(program.orders, 1)  # with the number of the next attempt
         self.alone = set()
         self.marks = set()
+        self.refundable = []  # the letters of messages that had not committed before
         self.calls = Counter()
         self.failed_afterwards = set()
         self.effects = []
@@ -214,6 +215,9 @@ class Model:
         require(not self.waiting, f"messages did not come again: {[order.number for order in self.waiting]}")
         return self.effects
 
+    def has_committed(self, order: Order) -> bool:
+        return bool(self.marks_in_transaction) and order.identity in self.marks
+
     def may_share(self, order: Order) -> bool:
         return self.program.shared_commit and order not in self.alone and self.waiting[order] == 1
 
@@ -255,6 +259,8 @@ class Model:
         del self.waiting[order]
         self.effects.append(("counted", JOB_STATES[end]))
         if end == "dead":
+            if not self.has_committed(order):
+                self.refundable.append(order)
             self.effects.append(("dead letter", order.number, self.program.body(order), order.key, "original"))
         if self.program.jobs:
             self.effects.append(("job", order.number, JOB_STATES[end], value))

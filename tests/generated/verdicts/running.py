@@ -55,14 +55,16 @@ class Place:
         return {"brokers": {"default": self.broker}}
 
 
-async def check(program: Program, place: Place) -> None:
+async def check(program: Program, place: Place) -> Model:
     """Raises `Disagreement`, with the program and its deliveries as notes."""
     async with finished(program, place, f"v{secrets.token_hex(5)}") as service:
-        expected = Counter(Model(program, "store" in place.brokers(program)).replay(service.deliveries))
+        model = Model(program, "store" in place.brokers(program))
+        expected = Counter(model.replay(service.deliveries))
         found = Counter(service.effects)
         require(found == expected, f"wrong effects: missing {[*expected - found]}, extra {[*found - expected]}")
         if place.test_app and not {"swallows", "filters", "inbox"} & set(program.layers):  # they may end it first
             require(unfit_rejections(program) <= set(place.rejected), f"only these were rejected: {place.rejected}")
+    return model
 
 
 @asynccontextmanager

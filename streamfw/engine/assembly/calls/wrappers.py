@@ -12,7 +12,7 @@ from streamfw.contracts.slot import SLOT
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.engine.publishing.transmitting import send
 from streamfw.errors import Rejected, TooLarge
-from streamfw.message import LEFT_OUT, Outgoing, dead_letter_headers, lightened
+from streamfw.message import LEFT_OUT, ON_DEAD_LETTER, ORIGIN_TIME, Outgoing, dead_letter_headers, lightened
 from streamfw.outcome import DeadLetter
 from streamfw.outcome.reading import is_value
 from streamfw.util.printable import one_line
@@ -88,6 +88,9 @@ def putting_aside(
 
 def dead_letter_of(delivery: Delivery, outcome: DeadLetter, target: str, group: str) -> Outgoing:
     """Return the dead letter of a delivery: its body and headers, the error, and the origin."""
+    place = delivery.origin_headers()
+    if delivery.timed_id and target.startswith(ON_DEAD_LETTER):
+        place = {**place, ORIGIN_TIME: repr(delivery.timestamp)}
     headers = dead_letter_headers(
         delivery.headers,
         outcome.reason,
@@ -95,7 +98,7 @@ def dead_letter_of(delivery: Delivery, outcome: DeadLetter, target: str, group: 
         delivery.name,
         group,
         delivery.attempt,
-        delivery.origin_headers(),
+        place,
         outcome.details,
         target,
     )

@@ -41,6 +41,8 @@ from streamfw.vocabulary.declaration import Batch, Declaration
 from streamfw.vocabulary.dropped_outcomes import is_ours
 from streamfw.vocabulary.middleware import Call, Middleware, compose, compose_batch
 
+from .letter_handlers import skipping_committed
+
 __all__ = ["layered"]
 
 
@@ -59,6 +61,7 @@ def layered(
     keeper: Keeper | None,
     stores_attempts: bool,
     watches: list[Watch],
+    letters_of: BuiltSubscriber | None,
     model: BuiltSubscriber | None,
 ) -> tuple[Callable[[Callable[[], Source]], Plan], Histogram | None]:
     """Return the function that makes the plan for a source, and the durations of the handler if they are measured.
@@ -84,6 +87,8 @@ def layered(
         d.attempts, d.backoff, d.on_error, subscription.dead_letter is not None, told, tracebacks, d.handler
     )
     layers = handler_layers(cast("Sequence[Middleware]", using.middleware), using)
+    if letters_of is not None:
+        layers = skipping_committed(layers, using, letters_of, app.connection)
     has_middleware = not all(map(is_ours, layers))
     if has_middleware and d.batch is not None:
         layers.insert(0, repeating_undone)

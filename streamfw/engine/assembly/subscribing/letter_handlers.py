@@ -12,30 +12,34 @@ Theory of operation
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from hashlib import blake2b
 from typing import Final, cast, get_args, get_origin
 
 import msgspec
 
-from streamfw.broker import Broker
+from streamfw.broker import Broker, Connection
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.publishing import ROWS
 from streamfw.brokerkit.store.naming import SET_STORE
+from streamfw.component import UsingSubscriber
 from streamfw.contracts.store.marks import MarkStore
 from streamfw.engine.assembly.built import BuiltSubscriber
 from streamfw.engine.assembly.findings import Findings
 from streamfw.engine.assembly.resources.store_use import StoreUse
 from streamfw.inbox import Inbox
+from streamfw.inbox.committed import unless_marked, unless_stamped
+from streamfw.inbox.inbox import transactional_inboxes
 from streamfw.message import ON_DEAD_LETTER, Message
 from streamfw.outbox.tracked import Tracked
 from streamfw.outcome import Ack, DeadLetter, Drop, ErrorRule, Retry
+from streamfw.outcome.deciding import Options, is_broker_trouble, is_catch_all, rule_for
 from streamfw.util.functions import function_of
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.middleware import Middleware
 
-__all__ = ["batch_mistakes", "inheriting", "letter_handler_of", "letter_warnings", "waiting_name"]
+__all__ = ["batch_mistakes", "inheriting", "letter_handler_of", "letter_warnings", "skipping_committed", "waiting_name"]
 
 _LEAST_ATTEMPTS: Final = 5  # a crash uses one, and must not cost the refund of a subscriber with ``attempts=1``
 _CHANGING_ROLES: Final = ("attempts", "due", "leased_until", "error", "status", "done", "headers", "created")
@@ -63,6 +67,7 @@ def letter_handler_of(d: Declaration, group: str, database: str | None = None) -
         group=group,
         attempts=max(d.attempts or 0, _LEAST_ATTEMPTS),
         backoff=d.backoff,
+        on_error=_uncounted_retries(d.on_error),
         dead_letter=d.listed_at,
         timeout=d.timeout,
         codec=ROWS if _has_rows(d.source) else d.codec,
@@ -73,6 +78,27 @@ def letter_handler_of(d: Declaration, group: str, database: str | None = None) -
         letters_of=d,
         template=d.template,
     )
+
+
+def _uncounted_retries(rules: Mapping[type[BaseException], ErrorRule]) -> dict[type[BaseException], ErrorRule]:
+    """Return the rules by which a letter handler outlasts the same outages as its subscriber.
+
+    A catch-all or a function could retry a bug in the letter handler for ever, and its letter would never be listed.
+    """
+    options = Options(rules=tuple(rules.items()))
+    inherited = {
+        kind: rule
+        for kind, rule in rules.items()
+        if isinstance(rule, Retry) and not rule.counted and not is_catch_all(kind)
+    }
+
+    def if_first_match(error: BaseException) -> Retry:
+        first, _ = rule_for(options, error)
+        if first is not None and first[0] in inherited:
+            return inherited[first[0]]
+        return Retry(counted=not is_broker_trouble(error))  # as without a rule
+
+    return dict.fromkeys(inherited, if_first_match)
 
 
 def inheriting(
@@ -99,6 +125,28 @@ def inheriting(
             findings.wrong_subscriber(failing.declaration, f"on_dead_letter: {lack}{SET_STORE}")
             return None
     return msgspec.structs.replace(d, middleware=layers)
+
+
+def skipping_committed(
+    layers: Sequence[Middleware],
+    using: UsingSubscriber,
+    failing: BuiltSubscriber,
+    connection: Callable[[str], Connection],
+) -> list[Middleware]:
+    """Return the layers of a letter handler with a check of each mark that the `failing` transaction writes.
+
+    A check stands just outside of its inbox, because middleware further out may prepare the message for the `key`.
+    """
+    checked = list(layers)
+    if failing.transaction.deduplication == "stamps":
+        checked.insert(
+            0, unless_stamped(lambda: MarkStore.of(connection(failing.broker)).marks(), failing.subscription)
+        )
+    for inbox in reversed(transactional_inboxes(failing.using)):
+        if (mode := inbox._mode_for(failing.using)) is not None:
+            place = using.middleware.index(inbox) if inbox in using.middleware else len(checked)
+            checked.insert(place, unless_marked(mode, failing.subscription))
+    return checked
 
 
 def _fits_letters(layer: Middleware, failing: Declaration) -> bool:

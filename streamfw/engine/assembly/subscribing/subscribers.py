@@ -103,11 +103,11 @@ class SubscriberBuilder:
         d = letter_handler_of(built.declaration, built.subscription.group, built.transaction.database)
         if d is not None:
             d = inheriting(d, built, self._services.brokers, self._services.store, self._findings)
-        if d is not None and (for_letters := self._build(d)) is not None:
+        if d is not None and (for_letters := self._build(d, built)) is not None:
             self._findings.wrong_subscriber(d, *batch_mistakes(built, for_letters))
             yield for_letters
 
-    def _build(self, declared: Declaration) -> BuiltSubscriber | None:
+    def _build(self, declared: Declaration, letters_of: BuiltSubscriber | None = None) -> BuiltSubscriber | None:
         """Return the subscriber, ready to be opened. If it has mistakes, report all of them and return None."""
         services, findings = self._services, self._findings
         errors_before = len(findings.errors)
@@ -149,7 +149,7 @@ class SubscriberBuilder:
         if d.handler not in services.relays and d.letters_of is None:
             findings.warn(*wildcard_warnings(d, broker))
         calls = _Calls([self._handlers.call_of(*one, transaction.database) for one in handlers], read_type)
-        built = self._assemble(resolved, handlers, calls)
+        built = self._assemble(resolved, handlers, calls, letters_of)
         if d.template is not None:
             findings.wrong_subscriber(d, *model_mistakes(built, d.template, services))
             self._of_models[id(built)] = calls, Crew(d.workers)
@@ -173,9 +173,15 @@ class SubscriberBuilder:
         for_letters = msgspec.structs.replace(
             models[1].declaration, source=named.source, group=named.group, dead_letter=named.dead_letter, letters_of=d
         )
-        return [first, self._like(models[1], for_letters, values)]
+        return [first, self._like(models[1], for_letters, values, first)]
 
-    def _like(self, model: BuiltSubscriber, d: Declaration, values: Mapping[str, str]) -> BuiltSubscriber:
+    def _like(
+        self,
+        model: BuiltSubscriber,
+        d: Declaration,
+        values: Mapping[str, str],
+        letters_of: BuiltSubscriber | None = None,
+    ) -> BuiltSubscriber:
         """Return a subscriber that differs from its model only in the names of `d`."""
         services = self._services
         calls, crew = self._of_models[id(model)]
@@ -187,7 +193,7 @@ class SubscriberBuilder:
 
         handlers = [Handler(case, one.compiled) for case, one in zip(d.per_handler(), model.handlers, strict=True)]
         resolved = _Resolved(d, draft.subscription, model.capabilities, model.transaction, limits, limiter)
-        built = self._assemble(resolved, handlers, calls, model)
+        built = self._assemble(resolved, handlers, calls, letters_of, model)
         built.values = values
         built.paused_here = model.paused_here
         if built.switching is not None and model.switching is not None:
@@ -279,7 +285,12 @@ class SubscriberBuilder:
                 yield Handler(d, compiled)
 
     def _assemble(
-        self, resolved: _Resolved, handlers: Sequence[Handler], inner: _Calls, model: BuiltSubscriber | None = None
+        self,
+        resolved: _Resolved,
+        handlers: Sequence[Handler],
+        inner: _Calls,
+        letters_of: BuiltSubscriber | None,
+        model: BuiltSubscriber | None = None,
     ) -> BuiltSubscriber:
         d, services = resolved.declaration, self._services
         transaction = resolved.transaction
@@ -317,6 +328,7 @@ class SubscriberBuilder:
             None if d.letters_of or d.template else services.jobs.keeper_of(d, transaction, compiled),
             _stores_attempts(services.brokers[d.broker], resolved.subscription),
             watches_of(d, services.declared, self._selection),
+            letters_of,
             model,
         )
         return BuiltSubscriber(
@@ -334,6 +346,7 @@ class SubscriberBuilder:
             durations=durations,
             from_store=tuple(_supplied_by(services.store.name, resolved)),
             internal=d.handler in services.relays,
+            letters_of=letters_of,
             model=model,
         )
 

@@ -11,6 +11,8 @@ import pytest
 
 from streamfw import App, Backoff, Batch, Broadcast, DeadLetter, Drop, Header, Message, Retry, Router, every
 from streamfw.inbox import Inbox
+from streamfw.message import DUE, SEND, STAMP, Headers, Outgoing
+from streamfw.observe.error_groups import by_error
 from streamfw.testing import TestApp
 from streamfw_kafka import Topic
 from streamfw_nats import NatsConsumer
@@ -243,3 +245,81 @@ async def test_two_inboxes_in_the_store_do_not_skip_a_message_without_a_key(tmp_
         await app.publish("orders", 2, key="last")
         await eventually(lambda: 2 in seen)
     assert seen == [1, 2]
+
+
+UNCOUNTED = Retry(counted=False)
+
+
+@pytest.mark.parametrize(
+    ("rules", "outlasts"),
+    [
+        ({ConnectionError: UNCOUNTED}, True),
+        ({KeyError: Drop, OSError: UNCOUNTED, Exception: Drop}, True),
+        ({ConnectionResetError: Drop, ConnectionError: UNCOUNTED}, False),
+        ({Exception: DeadLetter, ConnectionError: UNCOUNTED}, False),
+        ({Exception: UNCOUNTED}, False),
+        ({ConnectionError: lambda error: UNCOUNTED}, False),
+        ({ConnectionError: Retry(after=3600)}, False),
+    ],
+)
+async def test_only_an_uncounted_retry_that_matches_first_is_inherited(rules, outlasts):
+    calls = []
+
+    async def give_up(order: int) -> None:
+        raise DeadLetter("closed")
+
+    async def pay_back(order: int) -> None:
+        calls.append(order)
+        if len(calls) < 9:
+            raise ConnectionResetError("the bank is away")
+
+    async with billing(handler=give_up, on_dead_letter=pay_back, on_error=rules).running() as app:
+        await app.publish("orders", 1)
+        await eventually(lambda: letters_of(app))
+    assert len(calls) == (9 if outlasts else 5)
+
+
+async def test_failed_refunds_are_grouped_apart():
+    async def pay_back(order: int) -> None:
+        if order > 2:
+            raise DeadLetter(f"account {order} is closed")
+
+    async with TestApp(app := billing(on_dead_letter=pay_back), raise_errors=False) as tb:
+        for order in range(5):
+            await tb.publish("orders", order)
+        await tb.settle()
+        groups = by_error(await letters_of(app))
+    assert [(group.kind, len(group.letters)) for group in groups] == [("ValueError", 3), ("on_dead_letter failed", 2)]
+    assert "account … is closed" in groups[1].error
+
+
+@pytest.mark.parametrize(
+    ("inbox", "expected"),
+    [
+        (None, [2, 3]),
+        ({}, [3]),
+        ({"mode": "done"}, [1, 2, 3]),
+        ({"key": lambda message: f"{message.name} {message.message_id}"}, [3]),
+    ],
+)
+async def test_which_marks_keep_an_expired_copy_from_its_refund(inbox, expected, tmp_path):
+    """Only order 1 has the stamp of an outbox. Order 3 has no original."""
+    seen = []
+
+    async def note(order: int) -> None:
+        seen.append(order)
+
+    def sent(order, label, **headers):
+        if order == 1 and inbox is None:
+            headers |= {STAMP: "stamp", SEND: label}
+        return Outgoing(name="orders", body=b"%d" % order, message_id=str(order), headers=Headers(headers))
+
+    async def are_listed():
+        return len(await letters_of(app)) == 3
+
+    options = {"middleware": [] if inbox is None else [Inbox(**inbox)], "transactional": True, "max_age": 3600}
+    async with billing("orders", f"sqlite:///{tmp_path}/a.db", refund, on_dead_letter=note, **options).running() as app:
+        await app.connection().publish([sent(order, "first") for order in (1, 2)])
+        await app.connection().publish([sent(order, "second", **{DUE: "1"}) for order in (1, 2, 3)])
+        await eventually(are_listed)
+    assert sorted(seen) == expected
