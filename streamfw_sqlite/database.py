@@ -36,7 +36,7 @@ class SqliteDatabase(Database):
             self.log.warning("%s, or your own tables may fail, and their rows without a due time come first", old)
         files = Files(settings.path)
         self._reader, self._writer = Worker(settings, files), Worker(settings, files, changed)
-        self.write_lock = self.turns = WriteLock(settings, self._writer)
+        self.write_lock = WriteLock(settings, self._writer)
 
     async def read(self, work: Work[T]) -> T:
         """See `Database.read`."""

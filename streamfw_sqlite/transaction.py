@@ -403,5 +403,3 @@ def _guarded(function: Callable[[sqlite3.Connection], T], driver: sqlite3.Connec
 
 Transaction: TypeAlias = Annotated[HandlerConnection, UnitConnection()]
 """Marks a parameter that receives the transaction that also settles the message (``transactional=True``)."""
-
-Turns = WriteLock
