@@ -3,6 +3,7 @@
 import itertools
 
 import pytest
+from sqlalchemy import AsyncAdaptedQueuePool, QueuePool
 
 from streamfw import App, SharedCommit, subscriber
 from streamfw.integrations.dishka import setup_dishka
@@ -40,7 +41,8 @@ async def check(site, kind, way, delays, count):
     programs = [generated(f"{SEED} {site.name} {kind} {way} {delays}", n) for n in range(count)]
     isolation = {"isolation_level": "READ COMMITTED"} if site.name == "mysql" else {}  # all sessions share one snapshot
     shares_sessions = kind == "async" or not delays  # a delayed listener must not meet the thread's next message
-    async with maker_of(site, kind != "async", max_overflow=-1, **isolation) as maker:
+    pool = AsyncAdaptedQueuePool if kind == "async" else QueuePool
+    async with maker_of(site, kind != "async", poolclass=pool, max_overflow=-1, **isolation) as maker:
         apart = Service(programs, maker.kw["bind"], False, shares_sessions)
         expected = await results(site, apart, kind, [], workers=1)
 
