@@ -16,7 +16,7 @@ from sqlalchemy.engine.default import DefaultExecutionContext
 from sqlalchemy.orm import Session, SessionTransaction
 
 from streamfw.brokerkit.private.sqlalchemy import LentConnection, commits_each_statement
-from streamfw.brokerkit.private.sqlalchemy_events import ESCAPES, has_listeners, has_unflushed
+from streamfw.brokerkit.private.sqlalchemy_events import ESCAPES, has_listeners, has_unflushed, wait_for_dispatch
 from streamfw.contracts.store.transactions import UnitOfWork
 from streamfw.errors import BrokerRefused
 from streamfw.unit_of_work import CURRENT_UNIT, LEFT_TRANSACTION, surrounding_unit
@@ -49,6 +49,7 @@ def watch_engines() -> None:
 
 def _listen_if_unused(owner: type[Session | Dialect], name: str, listener: Callable[..., None]) -> None:
     if not has_listeners(owner, name):
+        wait_for_dispatch()
         event.listen(owner, name, listener)
     elif not event.contains(owner, name, listener):
         logger.info("the program listens to SQLAlchemy's %s, so some effects outside a transaction go unnoticed", name)
@@ -58,6 +59,7 @@ def refuse_locked_writes() -> None:
     """From now on, refuse a write in `outside_transaction` that would wait for its own handler."""
     for name in _EXECUTING:
         if not event.contains(Dialect, name, _before_statement):
+            wait_for_dispatch()
             event.listen(Dialect, name, _before_statement)
 
 

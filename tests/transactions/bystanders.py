@@ -3,11 +3,13 @@
 import asyncio
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from multiprocessing import get_context
 
 from sqlalchemy import Engine, Pool, create_engine, event, text
+from sqlalchemy.event import attr
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 
 from streamfw import App, outside_transaction, subscriber
@@ -86,6 +88,33 @@ def listeners():
             child.join()
             if child.exitcode:
                 print(name, step.__name__)
+
+
+def interrupted_statement():
+    """A thread stops where Python may switch threads: it has an iterator over no listeners, and has not used it yet."""
+    has_stopped, may_go_on = threading.Event(), threading.Lock()
+
+    class _EmptyListener:
+        def __iter__(self):
+            listeners = iter(self.parent_listeners)
+            if self.name == "do_execute":
+                has_stopped.set()
+                may_go_on.acquire(timeout=10)
+            return listeners
+
+    def sleep(_):
+        may_go_on.release()
+        statement.result()
+
+    event.listen(Engine, "handle_error", print)  # as Sentry does; each statement now looks for listeners
+    attr._EmptyListener.__iter__ = _EmptyListener.__iter__
+    time.sleep = sleep
+    may_go_on.acquire()
+    with ThreadPoolExecutor() as threads:
+        statement = threads.submit(select)
+        has_stopped.wait()
+        App().build()
+        statement.result()
 
 
 def calls_of(work):

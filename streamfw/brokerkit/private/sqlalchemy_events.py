@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+import time
 from typing import Final
 
 from sqlalchemy import Dialect
@@ -9,7 +11,7 @@ from sqlalchemy.orm import Session
 
 from streamfw.brokerkit.private import PrivateParts
 
-__all__ = ["ESCAPES", "has_listeners", "has_unflushed"]
+__all__ = ["ESCAPES", "has_listeners", "has_unflushed", "wait_for_dispatch"]
 
 ESCAPES: Final = PrivateParts(
     "SQLAlchemy",
@@ -23,6 +25,18 @@ def has_listeners(owner: type[Session | Dialect], event: str) -> bool:
     """Return whether a class or one of its subclasses has a listener for `event`. Each sessionmaker is a subclass."""
     by_class = getattr(owner.dispatch, event)._clslevel
     return any(by_class.data.values())  # one step, because other threads may add classes
+
+
+def wait_for_dispatch() -> None:
+    """Let other threads go on that were interrupted just as they began to iterate over the listeners of an event.
+
+    A new listener would fail such a thread even if the event had none. The wait is rare, and at most about 0.1 s.
+    """
+    for _ in range(100):
+        frames = vars(sys)["_current_frames"]().values()
+        if not any(frame.f_code.co_qualname.endswith("Listener.__iter__") for frame in frames):
+            return
+        time.sleep(0.001)
 
 
 def has_unflushed(session: Session) -> bool:
