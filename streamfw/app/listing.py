@@ -33,6 +33,7 @@ logger = logging.getLogger("streamfw")
 EVERY = 5.0  # seconds between two reports
 LOOK = 1.0  # seconds between two looks for news that should not wait so long
 REFUSED = 15.0  # seconds between two attempts without the table or the right
+_MANY: Final = 50  # subscribers; with more, a snapshot costs too much to look for news between two reports
 _REMOVING: Final = 1.5  # seconds that the end of a process waits for its database
 
 
@@ -81,7 +82,10 @@ class Listing:
         is_last = self._is_closing
         pause = LOOK
         try:
-            await self._write(self._snapshot())
+            app = self._snapshot()
+            await self._write(app)
+            if len(app.subscribers) > _MANY:
+                pause = EVERY
         except BrokerRefused as error:
             pause = REFUSED
             if not self._has_warned:

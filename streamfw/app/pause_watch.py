@@ -24,11 +24,13 @@ _RARELY: Final = 60.0  # seconds between two readings while the sources themselv
 
 
 class _Keeper:
-    """One database with pauses. `groups`: the subscribers whose pauses it keeps."""
+    """One database with pauses. `groups`: the subscribers whose pauses it keeps, by their `id`.
+    `unread`: those of them that were added since the last reading began."""
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.groups: list[tuple[BuiltSubscriber, GroupPause]] = []
+        self.groups: dict[int, tuple[BuiltSubscriber, GroupPause]] = {}
+        self.unread: set[int] = set()
         self.read_at = 0.0
         self.has_warned = False
         self.reading = asyncio.Lock()  # an older answer must not replace a newer one
@@ -64,13 +66,15 @@ class PauseWatch:
     def add(self, one: BuiltSubscriber) -> None:
         """Include a subscriber in the next readings."""
         if (keeper := self._of_broker.get(one.broker)) is not None:
-            keeper.groups.append((one, pausing.pause_of(one.subscription, one.broker, self._brokers[one.broker])))
+            keeper.groups[id(one)] = one, pausing.pause_of(one.subscription, one.broker, self._brokers[one.broker])
+            keeper.unread.add(id(one))
 
     def remove(self, one: BuiltSubscriber) -> None:
         """Undo `add`."""
         self._paused.discard(id(one))
         if (keeper := self._of_broker.get(one.broker)) is not None:
-            keeper.groups = [(other, pause) for other, pause in keeper.groups if other is not one]
+            keeper.groups.pop(id(one), None)
+            keeper.unread.discard(id(one))
 
     def holds(self, one: BuiltSubscriber) -> bool:
         """Return whether a subscriber's group was paused at the last reading."""
@@ -82,13 +86,21 @@ class PauseWatch:
         if (keeper := self._of_broker.get(broker)) is not None:
             await self._read(keeper)
 
+    async def read_added(self, broker: str) -> None:
+        """Like `read`, only for the subscribers that no reading has covered yet. Those added together share one."""
+        if (keeper := self._of_broker.get(broker)) is not None:
+            await self._read(keeper, only_added=True)
+
     def start(self, tasks: Supervisor) -> None:
         """Read until `tasks` ends."""
         for name, keeper in self._keepers.items():
             tasks.repeat(f"reading the pauses in {name!r}", partial(self._watch, keeper))
 
-    async def _read(self, keeper: _Keeper) -> None:
+    async def _read(self, keeper: _Keeper, only_added: bool = False) -> None:
         async with keeper.reading:
+            added = set(keeper.unread)
+            if only_added and not added:
+                return
             try:
                 stored = await PauseStore.of(self._connection(keeper.name)).pauses()
             except BrokerRefused as error:
@@ -96,8 +108,14 @@ class PauseWatch:
                     keeper, f"{error}. Until that is mended, `streamfw pause` and `resume` may miss this process"
                 )
                 return
-            keeper.read_at, keeper.has_warned = time.monotonic(), False
-            for one, pause in keeper.groups:
+            keeper.has_warned = False
+            keeper.unread -= added
+            if only_added:
+                groups = [keeper.groups[key] for key in added if key in keeper.groups]
+            else:
+                groups = list(keeper.groups.values())
+                keeper.read_at = time.monotonic()
+            for one, pause in groups:
                 if any(each.stops(one.subscription, pause) for each in stored):
                     self._paused.add(id(one))
                 else:
@@ -115,13 +133,13 @@ class PauseWatch:
             if time.monotonic() > keeper.read_at + _RARELY or not self._sources_would_tell(keeper):
                 await self._read(keeper)
         except BrokerError as error:
-            if any(self.holds(one) for one, _ in keeper.groups):  # otherwise the open sources report the outage
+            if any(self.holds(one) for one, _ in keeper.groups.values()):  # otherwise the open sources report it
                 self._warn(keeper, f"{error}. Paused subscribers stay paused meanwhile")
 
     def _sources_would_tell(self, keeper: _Keeper) -> bool:
         """Return whether each source sees a pause by its own poll, and has seen none."""
         store = PauseStore.of(self._connection(keeper.name))
-        for one, pause in keeper.groups:
+        for one, pause in keeper.groups.values():
             if pause.broker or not store.pauses_queue(one.subscription) or not self._is_idle(one):
                 return False
             if one.source().health().state is not None:

@@ -135,7 +135,7 @@ def _subscriber(one: BuiltSubscriber, built: Built, run: AppRun | None) -> Subsc
         standing=standing_of(broker, one.subscription),
     )
     pump: Pump | None = one.pump
-    if run is None or not any(pump is each for each in list(run.pumps)):
+    if run is None or pump not in run.pumps:
         if one.paused:
             paused = Diagnosis("paused", "it takes no messages until it is resumed")
             if run is not None and one.paused_everywhere:
