@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Hashable, Sequence
 from typing import Literal, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
@@ -56,6 +57,17 @@ class PumpControl(Protocol):
         """Return whether the pump can fetch again after a fetch of `count` deliveries, even while `Source.settle` runs.
 
         Only then may a source delay a settlement until the next fetch. Otherwise each would wait for the other.
+        """
+
+    @property
+    def template_is_occupied(self) -> bool:
+        """True if the subscription shares the workers of a template, and slow handlers have all of them."""
+
+    def reserve_workers(self, wake: Callable[[], object]) -> int:
+        """Return the most workers that the next fetch may bring messages for, if a crash would count for these.
+
+        A plain subscriber gets all its workers. The subscription of a template gets one at its turn, and otherwise
+        none. It keeps its place while it asks at least once per second, and `wake` is called at its turn.
         """
 
     def give_back_unbegun(self) -> None:
@@ -326,6 +338,13 @@ class NoPump:
 
     def has_room_after(self, count: int) -> bool:
         return True
+
+    @property
+    def template_is_occupied(self) -> bool:
+        return False
+
+    def reserve_workers(self, wake: Callable[[], object]) -> int:
+        return sys.maxsize
 
     def give_back_unbegun(self) -> None: ...
 

@@ -93,7 +93,7 @@ def completed_pump(pump: P, complete: Callable[[], P]) -> P:
     if hasattr(pump, "solo"):
         if not hasattr(pump, "defer_if_busy") and (earlier := getattr(pump, "leaves_to_others", None)):
             cast(Any, pump).defer_if_busy = earlier
-        for name in ("has_room_after", "keep_retry", "fetch_failure"):
+        for name in ("has_room_after", "keep_retry", "fetch_failure", "reserve_workers", "template_is_occupied"):
             if not hasattr(pump, name):
                 setattr(pump, name, getattr(complete(), name))
         return pump

@@ -138,8 +138,12 @@ class Recovery:
             return []
         if is_suspect(_recovered(first)):
             begins = await self._set_apart(chosen)
-        else:
+        elif workers := self._pump.reserve_workers(self._group.committer.progress.set):
+            del chosen[workers * (self._subscription.batch or 1) :]
             begins = await self._announce(chosen, State.RUNNING)
+        else:
+            await self.pause()
+            return []
         if not begins:
             return []
         _remove(queue, chosen)

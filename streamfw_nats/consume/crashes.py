@@ -9,6 +9,7 @@ from itertools import takewhile
 from typing import Final
 
 from streamfw.broker import Subscription
+from streamfw.brokerkit import Signal
 from streamfw.brokerkit.suspects import ALONE, SURVIVED, Isolator, bury, is_condemned, is_suspect, mark, together
 from streamfw_nats.client import log
 
@@ -47,7 +48,12 @@ class Crashes:
             await bury(self._subscription, first, lambda: self._claims.holds(first), lambda: asyncio.sleep(LOOK / 5))
             return []
         if not is_suspect(first.crashes):
-            some = list(takewhile(lambda one: one.crashes == 1, ready[: self.room]))
+            turn = Signal()
+            reserved = self._pump.reserve_workers(turn.set) * (self._subscription.batch or 1)
+            if not reserved:
+                await turn.wait_for(LOOK)
+                return []
+            some = list(takewhile(lambda one: one.crashes == 1, ready[: min(self.room, reserved)]))
             await self._claims.note_holder(some)
             return some
         suspects = [first]

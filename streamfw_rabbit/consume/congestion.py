@@ -169,6 +169,7 @@ class Congestion:
         size, running = subscription.batch or 1, len(subscription.pump.at_work())
         unbegun = held.open - running - waiting
         occupied = running > (subscription.workers - 1) * size or unbegun > subscription.workers * size
+        occupied |= subscription.pump.template_is_occupied
         consumer.occupied &= occupied
         consumer.make_room(waiting)
         # Messages begin in their order, so those that have not are the newest.

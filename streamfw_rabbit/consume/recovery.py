@@ -171,8 +171,14 @@ class Recovery:
             self._suspects = chosen
             if await self._isolator.begin(_deliveries(chosen), recovered, lambda: changes != self._changes):
                 return self._deliver(chosen)
-        elif all(case.ahead for case in chosen) or await self._announce(chosen, stride):
+        elif all(case.ahead for case in chosen):
             return self._deliver(chosen)
+        elif workers := pump.reserve_workers(self._progress.set):
+            del chosen[workers * self._size * stride :]
+            if await self._announce(chosen, stride):
+                return self._deliver(chosen)
+        else:
+            await self._progress.wait_for(_LOOK)
         return []
 
     async def _announce(self, chosen: list[_Case], stride: int) -> bool:
@@ -252,7 +258,7 @@ class Recovery:
     def _forget_stalled(self) -> None:
         """Stop counting delivered messages that do not begin although a worker is free. They wait for a limit."""
         running = self._subscription.pump.at_work()
-        if len(running) < self._subscription.workers:
+        if len(running) < self._subscription.workers and not self._subscription.pump.template_is_occupied:
             active = {id(one) if one.lane is None else one.lane for one in running}
             for key, case in list(self._out.items()):
                 lane = case.delivery.lane

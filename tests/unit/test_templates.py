@@ -36,6 +36,7 @@ from streamfw.asyncapi import document_of
 from streamfw.contracts.supervisor import supervisor_of
 from streamfw.errors import BrokerRefused, BrokerUnavailable, NotRunning
 from streamfw.features.limits.crew import Crew
+from streamfw.features.limits.crew_member import CrewMember
 from streamfw.inbox import Inbox
 from streamfw.jobs import Jobs
 from streamfw.observe.http.activity import activity_of
@@ -396,7 +397,7 @@ async def test_a_thousand_subscriptions_leave_no_task_object_or_metric(caplog):
 @given(st.integers(1, 3), st.lists(st.tuples(st.sampled_from(["ask", "end", "withdraw"]), st.integers(0, 3))))
 def test_a_crew_wakes_and_admits_those_with_the_fewest_handlers(size, steps):
     crew, running, line, woken = Crew(size), [], [], set()
-    members = [lambda number=number: woken.add(number) for number in range(4)]
+    members = [CrewMember(crew, lambda number=number: woken.add(number)) for number in range(4)]
 
     def due():
         return sorted(line, key=running.count)[: size - len(running)]

@@ -258,6 +258,9 @@ class Claims(ABC, Generic[Row]):
             condemned = {d.id for d in dead}
             batch = [d for d in batch if d.id not in condemned]
         count, suspects = leading(batch, self._workers, room)
+        if count and not suspects:
+            workers = self._subscription.pump.reserve_workers(self.returned)
+            count = min(count, workers * (self._subscription.batch or 1))
         if batch[count:]:
             await self.give_back(batch[count:])
         if not suspects:

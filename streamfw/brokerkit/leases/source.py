@@ -39,6 +39,7 @@ __all__ = ["CLOSING", "Home", "TableSource", "pause_without_worker"]
 
 # Seconds that closing may take if the server does not answer.
 CLOSING = 4.0
+_KEEP_PLACE = 0.25  # seconds between two calls of `PumpControl.reserve_workers`
 
 
 def pause_without_worker(since_claim: float) -> float:
@@ -178,12 +179,19 @@ class TableSource(Source, Generic[Row]):
             return True
 
         if not self._claimer.full:
-            return False
+            return self._claimer.cautious and await self._waited_for_template()
         until = loop.time() + self._poll
         await self._idle(until)
         # If nothing was settled for a whole poll, some messages may wait for a retry while workers are idle.
         was_woken = loop.time() < until
         return was_woken or self._stopped
+
+    async def _waited_for_template(self) -> bool:
+        """Wait a moment, unless the template has a worker for this subscription. A plain subscriber never waits."""
+        if self.pump.reserve_workers(self._signal.set):
+            return False
+        await self._idle(asyncio.get_running_loop().time() + _KEEP_PLACE)
+        return True
 
     async def _claim_for_pump(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
         """Claim once, and plan the next claim. Return the rows that may begin. Suspects wait in `isolation`."""

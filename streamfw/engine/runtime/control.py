@@ -100,6 +100,16 @@ class Control:
         limiter = self._plan.limiter
         return limiter is None or not limiter.share_is_used
 
+    @property
+    def template_is_occupied(self) -> bool:
+        member = self._pool.member
+        return member is not None and member.crew.is_occupied
+
+    def reserve_workers(self, wake: Callable[[], object]) -> int:
+        if self._pool.member is None:
+            return self._plan.workers
+        return int(self._pool.member.reserve(wake))
+
     def in_handler(self) -> bool:
         return SLOT.get(None) in self._pool.slots
 

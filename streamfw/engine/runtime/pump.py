@@ -132,6 +132,9 @@ class Pump:
             self.plan.limiter.open(self.lanes.now, lambda: self.worker_pool.ready, supervisor_of(self.source))
         if self.plan.streak is not None:
             self.plan.streak.start(lambda: self.counters.acked)
+        if (member := self.worker_pool.member) is not None:
+            per_call = self.plan.batch.size if self.plan.batch else 1
+            member.open(self.worker_pool, per_call, self.room.free.set)
         self.worker_pool.start()
         self._life.spawn("fetching", self._fetcher.run())
         self._life.spawn("settling", self.settler.run(self.source))
@@ -172,6 +175,8 @@ class Pump:
             last = await self._end_tasks(deadline)
             left = last - asyncio.get_running_loop().time()
             await self._safely("flush", self.source.flush(last), left + GRACE)
+        if self.worker_pool.member is not None:
+            self.worker_pool.member.close()
         if self.plan.limiter is not None:
             await self._safely("giving its rate back", self.plan.limiter.close(), GRACE)
         if not self.stuck:

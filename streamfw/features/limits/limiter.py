@@ -35,6 +35,7 @@ from streamfw.outcome import NotYet
 from streamfw.vocabulary.middleware import Call
 
 from .crew import Crew
+from .crew_member import CrewMember
 from .gate import Gate
 from .reservations import MOST, Reservations
 
@@ -98,17 +99,17 @@ class Limiter:
         self._new_pause = 0.0  # the longest of their pauses that `_all_back_at` does not include yet
         self._open = True
         self.deadline = math.inf  # of a drain, by the loop's clock; no worker waits for a rate beyond it
-        self._crew: Crew | None = None
+        self.member: CrewMember | None = None
 
     def join(self, crew: Crew) -> None:
         """Also wait for a worker of a template."""
-        self._crew = crew
+        self.member = CrewMember(crew, self._wake)
         self.only_named_keys = False
 
     @property
     def waits_for_crew(self) -> bool:
-        """Whether a message waits for a worker of its template."""
-        return self._crew is not None and self._crew.is_waiting(self._wake)
+        """Whether the subscription waits for a worker of its template."""
+        return self.member is not None and self.member.is_waiting
 
     def caps(self, workers: int) -> bool:
         """Return whether a limit for each process would let no further worker run."""
@@ -287,7 +288,7 @@ class Limiter:
                 if key is not None and _pause(key.gates, now) > 0:
                     return False
                 gates = self._gates if key is None else self._gates + key.gates
-                if not gates and self._crew is None:
+                if not gates and self.member is None:
                     return True
 
                 is_first = next(iter(self._line)) is waiting
@@ -296,10 +297,10 @@ class Limiter:
                 if outlasts_drain:
                     return False
                 if pause > 0:
-                    if is_first and self._crew is not None:
-                        self._crew.withdraw(self._wake)
+                    if is_first and self.member is not None:
+                        self.member.withdraw("limiter")
                     await (waiting.wait() if pause == math.inf else waiting.wait_for(max(pause, _INSTANT)))
-                elif self._crew is not None and not self._crew.ask(self._wake):
+                elif self.member is not None and not self.member.ask("limiter"):
                     await waiting.wait()
                 elif self._stored is not None and any(gate.needs_reservation(now) for gate in gates):
                     if not self._open and self._stored.trouble:
@@ -312,16 +313,16 @@ class Limiter:
             return False
         finally:
             self._line.pop(waiting, None)
-            if self._crew is not None and not self._line:
-                self._crew.withdraw(self._wake)
+            if self.member is not None and not self._line:
+                self.member.withdraw("limiter")
             self._wake()
 
     def _begin(self, gates: Sequence[Gate], key: _Key | None, message: Delivery | None, now: float) -> None:
         """Pass all gates at once, and let the next message of the key follow."""
         for gate in gates:
             gate.begin(now)
-        if self._crew is not None:
-            self._crew.begin(self._wake)
+        if self.member is not None:
+            self.member.begin()
         if key is not None:
             self._recent.append(now)
             key.begun_at = now
@@ -354,8 +355,8 @@ class Limiter:
 
     def free_worker(self) -> None:
         """Give the worker of an ended call back to its template."""
-        if self._crew is not None:
-            self._crew.end(self._wake)
+        if self.member is not None:
+            self.member.end()
 
     def _wake(self) -> None:
         if self._line:

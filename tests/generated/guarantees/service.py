@@ -52,7 +52,7 @@ class Plan(_service.Plan):
 
 
 class Service(_service.Service):
-    def __init__(self, plan, ledger):
+    def __init__(self, plan, ledger, **settings):
         form, site, lease = FORMS[plan.form], plan.site, plan.lease
         brokers = form.brokers(site, lease, "static" if plan.static else None)
         if plan.stall:
@@ -66,7 +66,7 @@ class Service(_service.Service):
         store = form.app_store
         if plan.jobs and store is None and form.server in ("kafka", "rabbit", "redis", "nats"):
             store, brokers[BESIDE] = BESIDE, broker_beside(site, lease)
-        super().__init__(plan, ledger, brokers=brokers, store=store, stall_timeout=plan.stall)
+        super().__init__(plan, ledger, brokers=brokers, store=store, stall_timeout=plan.stall, **settings)
         if plan.jobs:
             self.jobs, self.then = Jobs(site.name), f"{site.name}.then"
             self.app.add_component(self.jobs)

@@ -34,6 +34,7 @@ class Room:
     - `free` is the signal on which the fetcher waits while there is no room.
     - `on_crowded` is the source's `PumpControl.on_crowded`.
     - `gives_back` tells whether the source can take back a delivery whose handler has not begun.
+    - `member` is set if the pump shares the room of its template.
     """
 
     def __init__(
@@ -55,6 +56,8 @@ class Room:
         start = max(caps.prefetch, 2 * at_work)
         self.prefetch = Prefetch(at_work, start, plan.subscription.prefetch, plan.max_bytes, plan.prefetch)
         self.gives_back = caps.release and (caps.release_keys or not plan.subscription.ordered_by)
+        # An explicit prefetch is per subscription. A source that takes nothing back has its messages anyway.
+        self.member = worker_pool.member if self.gives_back and plan.prefetch is None else None
         self.in_flight = 0
         self.free = Signal()
         self.blocks: set[Block] = set()
@@ -117,6 +120,8 @@ class Room:
             self.on_crowded()
         elif held >= plan.held:
             self._warn_of_waiting(held)
+        if room and self.member is not None:
+            return min(room, self.member.may_fetch())
         return room
 
     @property

@@ -83,6 +83,9 @@ class Fetcher:
                 pool.arrive(batch)
             if self._flow.turns.is_owed:
                 self._flow.turns.fetched()
+            if pool.member is not None:
+                pool.member.note_fetched()
+                self._look_soon()  # The workers may be busy with other subscriptions.
             if count > workers:
                 self._look_soon()
             else:

@@ -43,7 +43,16 @@ class Surplus:
         """Release the messages that will not begin soon, because the handlers are slower than expected, or
         because none can begin."""
         self._stranded.look()
-        self._give_last_back(self._room.prefetch.surplus(len(self._pool.ready)))
+        ready = len(self._pool.ready)
+        surplus = self._room.prefetch.surplus(ready)
+        member = self._room.member
+        if member is None:
+            self._give_last_back(surplus)
+            return
+        excess = member.excess(surplus)
+        self._give_last_back(excess)
+        member.must_keep_ready = len(self._pool.ready) > ready - excess
+        member.review_soon()
 
     def give_back_unbegun(self) -> None:
         """See `PumpControl.give_back_unbegun`."""

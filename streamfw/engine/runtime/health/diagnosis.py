@@ -83,14 +83,17 @@ class Examiner:
         """Describe a handler that still runs after its timeout.
 
         The subscriber is unhealthy if a handler ignores its cancellation. A thread cannot be cancelled at all, so
-        overdue threads make the subscriber unhealthy only when they occupy all workers.
+        overdue threads make the subscriber unhealthy only when they occupy all workers. Those of a template count
+        together.
         """
-        late = [slot for slot in list(self._pool.slots) if slot.stubborn or (slot.expired and slot.in_thread)]
+        late = [slot for slot in list(self._pool.slots) if _is_overdue(slot)]
         if not late:
             return None
         slot = max(late, key=lambda one: one.stubborn)
         seconds = self._plan.clock() - slot.started
         reason = f"a handler has run for {seconds:.0f} s and cannot be cancelled: message {slot.shown_ids(3)}"
+        if (member := self._pool.member) is not None:
+            late = [one for one in member.crew.slots() if _is_overdue(one)]
         found = Diagnosis("overdue", reason, not slot.stubborn and len(late) < self._plan.workers)
         return (self._source_trouble() or found) if found.ok else found
 
@@ -212,6 +215,10 @@ class Examiner:
                 return Diagnosis("held", f"{facts}, and key {message.key!r:.200} waits for it: {named}", failing=True)
             return Diagnosis("retrying", f"{facts}: {named}", failing=True)
         return None
+
+
+def _is_overdue(slot: Slot) -> bool:
+    return slot.stubborn or (slot.expired and slot.in_thread)
 
 
 def _of_source(health: Health) -> Diagnosis:

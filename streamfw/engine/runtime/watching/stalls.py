@@ -150,7 +150,7 @@ def _may_start(pump: Pump) -> bool:
     pool, limiter = pump.worker_pool, pump.plan.limiter
     if pump.state != "live" or pump.troubles or pump.control.solo.owner is not None:
         return False
-    if limiter is not None and (limiter.in_line or limiter.share_is_used):
+    if limiter is not None and (limiter.in_line or limiter.share_is_used or limiter.waits_for_crew):
         return False
     fills_batch = any(slot.holds and slot.message is None for slot in pool.slots)
     return pool.running < pump.plan.workers and not fills_batch

@@ -43,6 +43,7 @@ class BatchWorkerPool(WorkerPool):
         self._transactional = plan.transactional
         self._retries_hold_key = plan.retries_hold_key and not plan.capabilities.overtaking
         self.hurries = 0
+        self._has_lingered = False  # The next batch has had its wait, and then found its template's workers busy.
         # Workers that wait for more messages. Each arrival wakes all of them before idle workers. Messages that fit
         # into none of their batches are left for an idle worker.
         self.lingering: set[Signal] = set()
@@ -76,7 +77,7 @@ class BatchWorkerPool(WorkerPool):
     @property
     def has_idle(self) -> bool:
         """See `WorkerPool.has_idle`. A worker that waits for more messages counts too."""
-        return bool(self.idle or self.lingering)
+        return bool(self.idle or self.lingering) and (self.member is None or not self.member.is_waiting)
 
     def work(self, slot: Slot) -> Coroutine[Any, Any, None]:
         return self._work_batches(slot)
@@ -84,7 +85,7 @@ class BatchWorkerPool(WorkerPool):
     async def _work_batches(self, slot: Slot) -> None:
         clean, suspects = clean_context(), self.policy.suspects
         while True:
-            while not self.ready:
+            while not self.ready or (self.member is not None and not self._takes_turn()):
                 if self.stopping:
                     return
                 await self.rest()
@@ -94,8 +95,14 @@ class BatchWorkerPool(WorkerPool):
             self._collect(messages)
             if not messages:
                 continue
-            if len(messages) < self.batch.size and self.batch.wait and messages[0].message_id not in suspects:
+            if self._has_lingered:
+                self._has_lingered = False
+            elif len(messages) < self.batch.size and self.batch.wait and messages[0].message_id not in suspects:
                 await self._linger(messages)
+                if messages and not self._takes_turn():
+                    self._has_lingered = True
+                    self.give_back(slot.take_holds())
+                    continue
             slot.take_holds()
             if self.ready and self.idle:
                 self.wake()

@@ -83,6 +83,7 @@ class WorkerPool:
         self.call, self.policy, self.lanes = plan.call, plan.policy, lanes
         self.workers, self.timeout, self.clock = plan.workers, plan.timeout, plan.clock
         self._where = plan.where
+        self.member = None if plan.limiter is None else plan.limiter.member  # only a template's subscription has one
         self.originals = Originals(plan.has_middleware)
         self.ready: deque[Delivery] = deque()
         self.line_at_most = 0  # for `Turns`; reset when other messages are put before the ready ones
@@ -178,6 +179,8 @@ class WorkerPool:
         """Return the worker's next message, with its lane. Park the messages whose lanes others have."""
         if slot.holds:
             return slot.take_holds()[0]
+        if self.member is not None and self.ready and not self._takes_turn():
+            return None
         while self.ready:
             message = self.ready.popleft()
             lane = message.lane
@@ -188,6 +191,18 @@ class WorkerPool:
                 return message
             self.lanes.park(lane, message)
         return None
+
+    def _takes_turn(self) -> bool:
+        """Return whether the template, if there is one, has a worker for a message that this task takes now."""
+        if self.member is None:
+            return True
+        self.member.review_soon()
+        return self.member.ask("pool")
+
+    def use_turn(self) -> bool:
+        """See `crew_member.Pool.use_turn`."""
+        self.wake()
+        return bool(self.ready) and (self._spare or bool(self.idle))
 
     def _check(self, slot: Slot, message: Delivery, now: float) -> bool:
         """Return whether a message goes to its handler. Otherwise it was postponed, is lost or has expired."""
@@ -296,6 +311,8 @@ class WorkerPool:
         """Wait for work."""
         self._worker_idle()
         self.hush()
+        if self.member is not None:
+            self.member.review_soon()
         woken = Signal()
         self.idle.append(woken)
         try:
@@ -315,6 +332,8 @@ class WorkerPool:
         Only an arrival (here) or the start of the spare worker can break it, so messages need no check.
         """
         while self.idle and self.ready and not self._spare:
+            if self.member is not None and not self.member.ask("pool"):
+                return
             self._spare = self.idle.pop().set()
 
     def _new_slice(self) -> float:
@@ -471,7 +490,7 @@ class WorkerPool:
     @property
     def has_idle(self) -> bool:
         """Whether a worker is idle."""
-        return bool(self.idle)
+        return bool(self.idle) and (self.member is None or not self.member.is_waiting)
 
     @property
     def at_work(self) -> int:

@@ -1,0 +1,106 @@
+"""Decides which subscriptions of a template may fetch, so that together they hold no more than one subscriber would.
+
+Theory of operation
+    The template has *room* for its free workers, and for as many further calls as have ended within the last `HORIZON`.
+    Ready messages that wait for a worker use that room. Without room, a subscription waits in line before its next
+    fetch. Each handler that ends calls the subscription with the fewest running handlers.
+
+    A fetch reserves nothing, because that of an idle subscription lasts for ever. So if the room is still free after
+    `pace`, twice as many subscriptions are called. For the same reason, fetches may bring more than fits. The room is
+    then negative, and the subscriptions give the excess back.
+
+    The first fetch of a subscription is paced too. After a restart, all of them would claim their backlogs at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from heapq import nsmallest
+from itertools import islice
+from typing import Final, Protocol
+
+__all__ = ["FetchLine"]
+
+HORIZON: Final = 0.1  # seconds of work to fetch ahead
+PACE: Final = 0.025  # seconds in which a called subscription usually gets its messages
+
+
+class Waiter(Protocol):
+    """A subscription that wants to fetch."""
+
+    @property
+    def running(self) -> int:
+        """The number of its running handlers."""
+
+    def call(self, for_free_worker: bool) -> None:
+        """Allow one fetch. `for_free_worker`: the worker that has just become free is meant for this subscription."""
+
+
+class FetchLine:
+    """The line of one template."""
+
+    def __init__(self, workers: int, has_room: Callable[[], bool]) -> None:
+        self.pace = PACE
+        self._workers = workers
+        self._has_room = has_room
+        self._line: dict[Waiter, None] = {}
+        self._ends: deque[float] = deque()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def __contains__(self, waiter: Waiter) -> bool:
+        return waiter in self._line
+
+    @property
+    def has_waiters(self) -> bool:
+        """Whether any subscription waits for room."""
+        return bool(self._line)
+
+    @property
+    def ahead(self) -> int:
+        """The number of calls to fetch ahead. Slow handlers may all end at one moment, so that many do not count."""
+        since = asyncio.get_running_loop().time() - HORIZON
+        while self._ends and self._ends[0] < since:
+            self._ends.popleft()
+        return max(0, len(self._ends) - self._workers)
+
+    def ask(self, waiter: Waiter, is_first: bool) -> bool:
+        """Return whether a subscription may fetch now. Otherwise it waits in the line."""
+        if not is_first and not self._line and self._has_room():
+            return True
+        self._line[waiter] = None
+        self.move_on()
+        return waiter not in self._line
+
+    def leave(self, waiter: Waiter) -> None:
+        """Remove a subscription that ends."""
+        self._line.pop(waiter, None)
+        if not self._line and self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def note_end(self) -> None:
+        """Note that a handler has ended."""
+        self._ends.append(asyncio.get_running_loop().time())
+        is_slow = not self.ahead
+        if self._line and self._has_room():
+            self._call(1, for_free_worker=is_slow)
+
+    def move_on(self) -> None:
+        """Use any free room, unless called subscriptions may be about to fill it."""
+        if self._timer is None:
+            self._call_more(1)
+
+    def _call_more(self, count: int) -> None:
+        self._timer = None
+        if self._line and self._has_room():
+            self._call(count, for_free_worker=False)
+
+    def _call(self, count: int, for_free_worker: bool) -> None:
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(self.pace, self._call_more, 2 * count)
+        head = islice(self._line, count + self._workers)  # no more than the workers have a running handler
+        for waiter in nsmallest(count, head, key=lambda waiter: waiter.running):
+            del self._line[waiter]
+            waiter.call(for_free_worker)
