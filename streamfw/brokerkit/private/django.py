@@ -14,11 +14,11 @@ __all__ = [
     "CALLERS",
     "CONNECTIONS",
     "OUTSIDE_WRITES",
+    "POOL_CHECKS",
     "TEST_CASES",
     "TRANSACTIONS",
     "WRITE_LOCKS",
     "in_test_case",
-    "is_in_own_atomic",
     "is_of_test_case",
     "running_test_class",
     "set_return_value",
@@ -56,6 +56,12 @@ CONNECTIONS: Final = PrivateParts(
         _CONNECTION: "close_if_health_check_failed close_if_unusable_or_obsolete connection errors_occurred "
         "in_atomic_block is_usable queries_log"
     },
+)
+POOL_CHECKS: Final = PrivateParts(
+    "psycopg-pool",
+    "3.3.4",
+    "a worker can hang in the health check of Django's pool, if the server has gone silent",
+    {"psycopg_pool:ConnectionPool": "_check"},
 )
 OUTSIDE_WRITES: Final = PrivateParts(
     "Django",
@@ -119,14 +125,6 @@ def under_django_tests() -> bool:
 def is_of_test_case(block: Any) -> bool:
     """Return whether an ``atomic()`` is that of a ``TestCase``."""
     return bool(block._from_testcase)
-
-
-def is_in_own_atomic() -> bool:
-    """Return whether this thread is in an ``atomic()`` of the program, and not only in that of a ``TestCase``."""
-    if "django.db" not in sys.modules or not sys.modules["django.conf"].settings.configured or TEST_CASES.problem:
-        return False
-    connections = sys.modules["django.db"].connections.all(initialized_only=True)
-    return any(not is_of_test_case(block) for connection in connections for block in connection.atomic_blocks)
 
 
 def running_test_class() -> type | None:
