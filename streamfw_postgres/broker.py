@@ -78,7 +78,7 @@ class PostgresBroker(CallerTransactions, OutboxSlots, OutboxSources, RoutesTable
     - `isolation` ("read_committed"): the isolation level of transactional handlers: ``read_committed``,
       ``repeatable_read`` or ``serializable``.
     - `command_timeout` (15.0): seconds until a connection without an answer counts as dead.
-    - `connect_timeout` (10.0): seconds to connect.
+    - `connect_timeout` (10.0): seconds to connect, for each host of the URL.
     - `log_host` (none): a standby that `Wal`, capture and ``Outbox(emit=True)`` read the log from, such as
       ``replica.example:5432``, so that the primary does not have to decode it. Needs Postgres 16.
     - `pool_mode` ("auto"): ``transaction`` behind a pooler that shares server processes, otherwise ``session``.

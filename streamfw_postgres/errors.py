@@ -21,6 +21,8 @@ __all__ = [
     "is_locked",
     "refuses_login",
     "refuses_tls",
+    "refuses_writes",
+    "said",
     "translated",
 ]
 
@@ -71,7 +73,7 @@ def translated(error: BaseException, doing: str) -> BrokerError:
         return error
     if isinstance(error, asyncpg.PostgresError):
         return _by_sqlstate(error, doing)
-    text = f"Postgres: {doing}: {_said(error)}"
+    text = f"Postgres: {doing}: {said(error)}"
     if isinstance(error, ssl.SSLCertVerificationError):
         return BrokerRefused(f"{text}; check sslmode and sslrootcert in the URL")
     if isinstance(error, asyncpg.ClientConfigurationError) or refuses_tls(error):
@@ -90,9 +92,16 @@ def refuses_tls(error: BaseException) -> bool:
     return isinstance(error, ConnectionError) and "rejected SSL upgrade" in str(error)
 
 
+def refuses_writes(error: BaseException | None) -> bool:
+    """Return whether an error, or one of its causes, is that of a write in a read-only transaction. For any driver."""
+    if error is None:
+        return False
+    return getattr(error, "sqlstate", None) == "25006" or refuses_writes(error.__cause__)
+
+
 def _by_sqlstate(error: asyncpg.PostgresError, doing: str) -> BrokerError:
     state = error.sqlstate or ""
-    text = f"Postgres: {doing}: {_said(error)} (SQLSTATE {state or 'unknown'})"
+    text = f"Postgres: {doing}: {said(error)} (SQLSTATE {state or 'unknown'})"
     hint = _REFUSED.get(state) or _REFUSED.get(state[:2])
     if state == "42501" and doing.startswith("connecting ("):
         hint = "grant the user connect on the database, and replication for reading the log"
@@ -110,13 +119,14 @@ def _by_sqlstate(error: asyncpg.PostgresError, doing: str) -> BrokerError:
     return refused
 
 
-def _said(error: BaseException) -> str:
+def said(error: BaseException) -> str:
+    """Return the text of an error in one line."""
     if isinstance(error, asyncpg.InternalClientError) or (
         isinstance(error, asyncpg.InterfaceError) and _LOST.search(str(error))
     ):
         return "the connection was lost"
     if isinstance(error, asyncpg.ConnectionDoesNotExistError) and isinstance(error.__cause__, asyncpg.PostgresError):
-        return f"the connection was closed: {_said(error.__cause__)}"  # such as a refusal that a pooler passes on
+        return f"the connection was closed: {said(error.__cause__)}"  # such as a refusal that a pooler passes on
     return str(error).split("\n")[0][:300] or type(error).__name__
 
 

@@ -12,7 +12,7 @@ import asyncio
 import logging
 import secrets
 import ssl
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from importlib import import_module
 from typing import Any, Final, TypeVar
 
@@ -116,13 +116,15 @@ class PostgresOffsets(OffsetStore):
         return await self._admission.connect(self._connected())
 
     async def _connected(self) -> asyncpg.Connection:
+        def connect(place: Mapping[str, object]) -> Awaitable[asyncpg.Connection]:
+            return self._login.connect(
+                **place,
+                statement_cache_size=0,  # a pooler may give each statement another session
+                server_settings={"application_name": "streamfw stream offsets"},
+            )
+
         try:
-            async with asyncio.timeout(_CONNECT):
-                connection: asyncpg.Connection = await self._login.connect(
-                    statement_cache_size=0,  # a pooler may give each statement another session
-                    server_settings={"application_name": "streamfw stream offsets"},
-                )
-            return connection
+            return await self._login.hosts.first("connecting", connect, {})
         except ValueError as error:  # an error about a parameter of the URL may contain parts of it
             raise BrokerRefused(f"{self!r}: the URL is malformed") from error
         except DRIVER_ERRORS as error:

@@ -21,6 +21,7 @@ ASYNCPG: Final = PrivateParts(
         "asyncpg:Connection": "_addr _copy_in _do_execute _get_statement _listeners _on_release _params _prepare "
         "_protocol _server_caps _top_xact _transport",
         "asyncpg:Pool": "_acquire",
+        "asyncpg.connect_utils": "_parse_connect_arguments",
         "asyncpg.pool:PoolConnectionHolder": "_proxy _release _setup_inactive_callback",
         "asyncpg.pool:PoolConnectionProxy": "_con _detach _holder",
         "asyncpg.protocol:Protocol": "_is_cancelling _wait_for_cancellation queries_count",
@@ -32,7 +33,7 @@ CHANNEL_BINDING: Final = PrivateParts(
     _WORKS,
     "channel_binding=require is impossible",
     {
-        "asyncpg.connect_utils": "_can_use_connection _create_ssl_connection _parse_connect_arguments",
+        "asyncpg.connect_utils": "_can_use_connection _create_ssl_connection",
         "asyncpg.protocol:Protocol": "set_connection",
     },
 )

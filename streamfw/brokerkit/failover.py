@@ -32,7 +32,7 @@ class ServerWatch:
     def __init__(self) -> None:
         self.listeners: list[Callable[[bool], None]] = []
         self._open: list[Watched] = []
-        self._identity: str | None = None
+        self.identity: str | None = None
 
     def connected(self, connection: Watched, identity: str | None) -> None:
         """Note a new connection before it is used. `identity` tells its server from others, if the server has one."""
@@ -42,8 +42,8 @@ class ServerWatch:
 
     def reached(self, identity: str | None, was_lost: bool = False) -> None:
         """Note the server that a connection leads to now."""
-        is_another = None not in (identity, self._identity) and identity != self._identity
-        self._identity = identity
+        is_another = None not in (identity, self.identity) and identity != self.identity
+        self.identity = identity
         if was_lost or is_another:
             for listener in self.listeners:
                 listener(is_another)

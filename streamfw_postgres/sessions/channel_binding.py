@@ -11,7 +11,6 @@ This uses private functions of asyncpg, whose version is capped for that reason.
 from __future__ import annotations
 
 import asyncio
-import inspect
 import struct
 from typing import Any, Final, cast
 
@@ -21,10 +20,11 @@ import scramp  # type: ignore[import-untyped, unused-ignore]
 from streamfw.errors import BrokerRefused
 from streamfw_postgres.private import CHANNEL_BINDING
 
+from .hosts import parsed
+
 __all__ = ["connect_bound"]
 
 _private: Final[Any] = asyncpg
-_DEFAULTS: Final = {name: one.default for name, one in inspect.signature(asyncpg.connect).parameters.items()}
 _MECHANISM: Final = b"SCRAM-SHA-256-PLUS"
 _SASL, _CONTINUE, _FINAL = 10, 11, 12
 _LONGEST: Final = 65_536  # bytes of a message before the login
@@ -33,28 +33,17 @@ _LONGEST: Final = 65_536  # bytes of a message before the login
 async def connect_bound(
     connection_class: type[asyncpg.Connection] = asyncpg.Connection, **arguments: object
 ) -> asyncpg.Connection:
-    """Like `asyncpg.connect`, without its time limit. Raises `BrokerRefused` if the login cannot be bound."""
+    """Like `asyncpg.connect` for one host, without a time limit. Raises `BrokerRefused` if the login is not bound."""
     CHANNEL_BINDING.require()
-    parse = _private.connect_utils._parse_connect_arguments
-    given = _DEFAULTS | arguments
-    addresses, parameters, config = parse(**{name: given[name] for name in inspect.signature(parse).parameters})
-    wanted = parameters.target_session_attrs
-    failure: Exception = ConnectionError(f"no server matches target_session_attrs={wanted.value}")
-    for attribute in (wanted, type(wanted)("any")) if wanted == "prefer-standby" else (wanted,):
-        for address in addresses:
-            try:
-                connection = await _connect(connection_class, address, parameters, config)
-            except (OSError, asyncpg.CannotConnectNowError) as error:
-                failure = error
-                continue
-            fits = False
-            try:
-                if fits := await _private.connect_utils._can_use_connection(connection, attribute):
-                    return connection
-            finally:
-                if not fits:
-                    connection.terminate()
-    raise failure
+    (address,), parameters, config = parsed(**arguments)
+    connection = await _connect(connection_class, address, parameters, config)
+    try:
+        if not await _private.connect_utils._can_use_connection(connection, parameters.target_session_attrs):
+            raise asyncpg.TargetServerAttributeNotMatched("the server does not match target_session_attrs")
+    except BaseException:
+        connection.terminate()
+        raise
+    return connection
 
 
 async def _connect(

@@ -9,12 +9,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import parse_qsl
+from weakref import WeakKeyDictionary
 
 import asyncpg
 
@@ -26,6 +27,7 @@ from streamfw_postgres.errors import DRIVER_ERRORS, refuses_login, translated
 from streamfw_postgres.private import ASYNCPG
 
 from .abandoned import AbandonedSessions
+from .hosts import Place
 from .login import Login
 from .pooler import PoolerSession, PoolMode, configure, shares_processes
 from .server import identity_of
@@ -42,8 +44,8 @@ log = logging.getLogger("streamfw.postgres")
 
 
 class Database:
-    """Opens sessions. `timeout`: seconds to connect. `host`: another server than that of the URL, such as a standby,
-    with its port. `secret` replaces the password. `direct_url` leads past a pooler."""
+    """Opens sessions. `timeout`: seconds for each host. `host`: another server than that of the URL, such as a
+    standby, with its port. `secret` replaces the password. `direct_url` leads past a pooler."""
 
     def __init__(
         self,
@@ -69,6 +71,8 @@ class Database:
         self._admission = Admission(log, self._try_login if host is None else None)
         self._has_replicated = False
         self.watch = ServerWatch()
+        self.watch.listeners.append(self._leave_former_primary)
+        self._lasting = WeakKeyDictionary[Session, str | None]()  # with the identity of their server
         self._abandoned = AbandonedSessions()
         self._detects = pool_mode == "auto"
         self.pooled = pool_mode == "transaction"
@@ -138,7 +142,16 @@ class Database:
         if session.pooled:
             session.terminate()
             raise _needs_session(purpose)
+        self._lasting[session] = self.direct.watch.identity
         return session
+
+    def _leave_former_primary(self, is_another: bool) -> None:
+        """Sessions that only listen, lock or read the log meet no error on a former primary that stays up."""
+        if not (is_another and self.needs_primary):
+            return
+        for session, identity in list(self._lasting.items()):
+            if identity not in (None, self.watch.identity) and not session._transport.is_closing():
+                session._transport.abort()  # the log's stream has taken its transport from asyncpg
 
     async def replicate(self, purpose: str, settings: Mapping[str, str]) -> asyncpg.Connection:
         """Open a replication connection to this database. It understands no ordinary queries of asyncpg. Raises
@@ -153,12 +166,13 @@ class Database:
             await self.direct._try_login()  # if all connections are refused, replication is not the reason
             connection = await self.direct._replication(purpose, settings)
         self._has_replicated = True
+        self._lasting[connection] = self.direct.watch.identity
         return connection
 
-    async def _replication(self, purpose: str, settings: Mapping[str, str]) -> asyncpg.Connection:
+    async def _replication(self, purpose: str, settings: Mapping[str, str]) -> Session:
         try:
-            async with asyncio.timeout(self._timeout):
-                return await self._open(purpose, {"replication": "database", **settings})
+            startup = {"replication": "database", **settings}
+            return await self._on_any_host(purpose, partial(self._open, purpose, startup))
         except asyncpg.TooManyConnectionsError as error:
             raise BrokerUnavailable(
                 f"Postgres: connecting ({purpose}): {error}: raise max_wal_senders, which standbys use too, or look in "
@@ -168,16 +182,22 @@ class Database:
             raise self._error(error, purpose) from error
 
     async def _connect(self, purpose: str, settings: Mapping[str, str]) -> Session:
+        self._abandoned.before_connecting(purpose)
         return await self._admission.connect(self._in_time(purpose, settings))
 
     async def _in_time(self, purpose: str, settings: Mapping[str, str]) -> Session:
         try:
-            async with asyncio.timeout(self._timeout):
-                return await self._session(purpose, settings)
+            return await self._on_any_host(purpose, partial(self._session, purpose, settings))
         except DRIVER_ERRORS as error:
             raise self._error(error, purpose) from error
         except ValueError as error:  # an error of asyncpg about a parameter may contain parts of the URL
             raise BrokerRefused(f"Postgres: connecting ({purpose}): the URL is malformed") from error
+
+    async def _on_any_host(self, purpose: str, attempt: Callable[[Place], Awaitable[Session]]) -> Session:
+        if self._server is None:
+            return await self._login.hosts.first(f"connecting ({purpose})", attempt, self._place)
+        async with asyncio.timeout(self._timeout):
+            return await attempt({})
 
     def _error(self, error: BaseException, purpose: str) -> BrokerError:
         if isinstance(error, TimeoutError):
@@ -188,11 +208,10 @@ class Database:
     async def _try_login(self) -> None:
         (await self._connect("trying the login", {})).terminate()
 
-    async def _session(self, purpose: str, settings: Mapping[str, str]) -> Session:
-        pooled = partial(self._open, purpose, {}, connection_class=PoolerSession, statement_cache_size=0)
+    async def _session(self, purpose: str, settings: Mapping[str, str], place: Place) -> Session:
+        pooled = partial(self._open, purpose, {}, place, connection_class=PoolerSession, statement_cache_size=0)
         # There are few different statements, and they live as long as their connection.
-        plain = partial(self._open, purpose, {}, connection_class=Session, max_cached_statement_lifetime=0)
-        self._abandoned.before_connecting(purpose)
+        plain = partial(self._open, purpose, {}, place, connection_class=Session, max_cached_statement_lifetime=0)
         session = await (pooled if self.pooled else plain)()
         try:
             if (major := session.get_server_version().major) < 14:
@@ -230,12 +249,12 @@ class Database:
         elif self.needs_primary and await session.execute("select where pg_catalog.pg_is_in_recovery()") == "SELECT 1":
             raise BrokerUnavailable(f"Postgres: connecting ({purpose}): the address leads to a read-only standby")
 
-    async def _open(self, purpose: str, startup: Mapping[str, str], **options: Any) -> Session:
+    async def _open(self, purpose: str, startup: Mapping[str, str], place: Place, **options: Any) -> Session:
         ASYNCPG.require()
         name = f"streamfw {purpose}".encode()[:63].decode("utf-8", "ignore")
         options["server_settings"] = {"application_name": name, **startup}
         if self._server is None:
-            return cast(Session, await self._login.connect(**self._place, **options))
+            return cast(Session, await self._login.connect(**place, **options))
         return cast(Session, await asyncpg.connect(**self._server.connect_arguments(), **options))
 
 

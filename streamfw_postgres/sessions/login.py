@@ -20,6 +20,8 @@ from streamfw.brokerkit.keepalive import IDLE_OPTION, keep_alive
 from streamfw.brokerkit.secrets import Secret, SecretUnavailable, certificate_alert
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 
+from .hosts import Hosts
+
 __all__ = ["BINDINGS", "KEEPALIVES", "Login"]
 
 BINDINGS: Final = ("disable", "prefer", "require")
@@ -45,12 +47,14 @@ class Login:
         self._query = dict(parse_qsl(query))
         self._secret, self._timeout = secret, timeout
         self._has_worked = False
+        self.hosts = Hosts(self._dsn, timeout)
 
     async def connect(self, **arguments: Any) -> Any:
         """Return a connection, for these further arguments of `asyncpg.connect`. Raises `BrokerError` beside the
         errors of that function. A fault of TLS files or of channel binding is terminal only at the first login."""
         given = self.parameters()
         arguments["dsn"] = self._dsn
+        arguments["timeout"] = None  # `hosts` limits the time
         if self._secret:
             # Ends before the caller's limit, so that the error can name the function.
             arguments["password"] = await self._secret.read(0.9 * self._timeout)

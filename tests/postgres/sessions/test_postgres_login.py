@@ -15,7 +15,7 @@ import pytest
 
 from streamfw import App, subscriber
 from streamfw.brokerkit.secrets import Secret, SecretUnavailable
-from streamfw.errors import BrokerRefused
+from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw_postgres import Change, Transaction, Wal
 from streamfw_postgres.sessions.login import Login
 from streamfw_postgres.urls import split_url
@@ -56,7 +56,8 @@ def other(tmp_path_factory):
 
 
 async def encrypted(login):
-    connection = await (Login(split_url(login)[0]) if isinstance(login, str) else login).connect()
+    login = Login(split_url(login)[0]) if isinstance(login, str) else login
+    connection = await login.hosts.first("connecting", lambda place: login.connect(**place), {})
     try:
         return await connection.fetchval("select ssl from pg_stat_ssl where pid = pg_backend_pid()")
     finally:
@@ -217,7 +218,7 @@ async def test_a_bound_login_fails_like_any_other(role):
         await encrypted(role.url(BOUND, ":wrong"))
     with pytest.raises(BrokerRefused, match="needs TLS"):
         await encrypted(role.url("sslmode=disable&channel_binding=require"))
-    with pytest.raises(ConnectionError, match="no server matches"):
+    with pytest.raises(BrokerUnavailable, match="does not match target_session_attrs=standby"):
         await encrypted(role.url(f"{BOUND}&target_session_attrs=standby"))
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
