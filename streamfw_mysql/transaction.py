@@ -18,6 +18,7 @@ from typing import Any, Final, TypeVar
 import asyncmy
 
 from streamfw.brokerkit.sql.database import Work
+from streamfw.brokerkit.store.orm_waits import OrmWatch
 from streamfw.brokerkit.store.time_limits import limit_reached
 from streamfw.contracts.store.sql import Lender, Loan
 from streamfw.contracts.store.watch import StatementWatch
@@ -178,8 +179,12 @@ class HandlerTransaction(LongTransaction):
         self.connection = Handle(link.driver, self.watch.refuse_if_over)
         return link
 
+    def _orm_watch(self) -> OrmWatch:
+        return OrmWatch(self._handlers.silence, lambda driver: LentLink(driver, self._handlers.timeout).abort())
+
     async def _borrow(self, lender: Lender) -> None:
-        self.loan = loan = await lender.lend(self._handlers)
+        with self._orm_watch():
+            self.loan = loan = await lender.lend(self._handlers)
         if not hasattr(loan.driver, "get_autocommit"):
             raise BrokerRefused(f"MySQL: the ORM uses {type(loan.driver).__module__}, which is no driver of MySQL")
         self._link = link = LentLink(loan.driver, self._handlers.timeout)
@@ -304,7 +309,8 @@ class HandlerTransaction(LongTransaction):
                 self._handlers.login.abandon(self._token, *self._session[:1])
             if loan is not None:
                 loan.lost = link is not None and link.broken
-                await loan.close(self._committed)
+                with self._orm_watch():
+                    await loan.close(self._committed)
 
     async def undo(self) -> None:
         """Roll back to `begin`. Earlier locks stay."""

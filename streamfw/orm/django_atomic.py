@@ -11,12 +11,15 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from contextvars import Context
 from functools import partial
+from typing import Any
 
 from django.db import Error, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from streamfw.brokerkit.private.asgiref import move_locals_here
+from streamfw.brokerkit.private.django import POOL_CHECKS
 from streamfw.brokerkit.store.host import in_handler_thread
+from streamfw.brokerkit.store.orm_waits import as_round_trip, report_wait, with_orm_watch
 from streamfw.contracts.store.sql import Loan, Undo
 from streamfw.contracts.store.watch import StatementWatch, ended_within
 from streamfw.orm.base import is_lost
@@ -55,6 +58,13 @@ class AtomicLoan(Loan):
         return self
 
     def _open(self) -> None:
+        pool = getattr(self._connection, "pool", None)
+        if self._connection.connection is not None:
+            report_wait("round trip", self._connection.connection)  # on MySQL, it turns autocommit off
+        elif pool is None:
+            report_wait("connecting")
+        elif self._connection.vendor == "postgresql" and POOL_CHECKS.warn():
+            _report_checks(pool)
         with self._in_this_thread():
             self._atomic.__enter__()
         self.driver = self._connection.connection
@@ -124,14 +134,38 @@ class AtomicLoan(Loan):
         opened = connection.in_atomic_block
         # Every hook is made robust: a hook that fails must not skip the others, which may belong to other messages.
         # The lambda is needed because Django logs the name of a failed hook, and a `partial` has no name.
-        connection.run_on_commit = [(ids, lambda hook=hook: hook(), True) for ids, hook, _ in connection.run_on_commit]
+        connection.run_on_commit = [
+            (ids, lambda hook=hook: self._call_hook(hook), True) for ids, hook, _ in connection.run_on_commit
+        ]
         try:
             if opened:
+                report_wait("round trip", connection.connection)  # the store has ended the transaction
                 with self._in_this_thread():
                     self._atomic.__exit__(None if commit else Exception, None, None)
         finally:
             if not opened or getattr(connection, "pool", None) or self.lost or is_lost(connection.connection):
                 connection.close()
+
+    def _call_hook(self, hook: Callable[[], object]) -> None:
+        """Only the statements of a hook are waits for the server. It runs with the context variables of its handler."""
+        report = with_orm_watch(report_wait)
+
+        def watched(execute: Callable[..., object], *statement: object) -> object:
+            report("hook", self._connection.connection)
+            try:
+                return execute(*statement)
+            finally:
+                report(None)
+
+        report(None)
+        with self._connection.execute_wrapper(watched):
+            hook()
+
+
+def _report_checks(pool: Any) -> None:
+    """Report the ping that psycopg's pool sends with ``CONN_HEALTH_CHECKS``."""
+    if pool._check is not None and getattr(pool._check, "func", None) is not as_round_trip:
+        pool._check = partial(as_round_trip, pool._check)
 
 
 @contextmanager

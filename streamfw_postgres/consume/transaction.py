@@ -31,7 +31,7 @@ from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.sessions.pool import HandlerPool, end, handed_on, is_ended
 from streamfw_postgres.sessions.settings import LEASE_LOST, Pooled
 from streamfw_postgres.store.scripts import Statement, run_script
-from streamfw_postgres.store.transaction import GUARD, UNGUARD, PooledTransaction, Publisher, TransactionMarks
+from streamfw_postgres.store.transaction import UNGUARD, PooledTransaction, Publisher, TransactionMarks
 
 from .deliveries import PostgresDelivery
 from .statements import Statements
@@ -245,7 +245,8 @@ class HandlerTransaction(PooledTransaction):
 
     async def _commit_and_begin(self, following: PostgresDelivery) -> str:
         """Return the status of the commit. If only the begin fails, `following` will meet the error by itself."""
-        chain = f"{UNGUARD};commit;begin isolation level {self._pool.isolation.replace('_', ' ')};{GUARD}"
+        begin = f"begin isolation level {self._pool.isolation.replace('_', ' ')}"
+        chain = ";".join([UNGUARD, "commit", begin, *self._guard()])
         marks = cast("TransactionMarks | None", self.following_marks)
         if marks is None:
             script = [chain, *self._removal([following.id], [following.claim.token], False)]

@@ -23,7 +23,7 @@ from asyncpg.transaction import Transaction
 from streamfw.brokerkit.leases.rows import Claim, Version, new_token
 from streamfw.brokerkit.store.time_limits import limit_reached
 from streamfw.errors import BrokerError
-from streamfw_postgres.errors import DRIVER_ERRORS, translated
+from streamfw_postgres.errors import DRIVER_ERRORS, refuses_writes, translated
 from streamfw_postgres.sessions.dedicated import Cut
 from streamfw_postgres.sessions.pool import HandlerPool, end, is_ended
 from streamfw_postgres.sessions.settings import Pooled, begin
@@ -326,6 +326,8 @@ class HandlerClaimConnection(ClaimConnection):
                 rows: list[asyncpg.Record] = await self.connection.fetch(sql, *args)
             return rows
         except DRIVER_ERRORS as error:
+            if refuses_writes(error):
+                end(self.connection)  # the address may lead to the primary by now
             raise translated(error, "claiming for a handler's transaction") from error
 
     async def end(self, claim: LockedClaim | None, work: Work, chain: bool = False) -> None:

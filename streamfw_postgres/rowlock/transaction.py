@@ -24,7 +24,7 @@ from streamfw_postgres.errors import DRIVER_ERRORS, translated
 from streamfw_postgres.sessions.pool import HandlerPool, end, is_ended
 from streamfw_postgres.sessions.settings import handler_cut
 from streamfw_postgres.store.scripts import Statement, run_script
-from streamfw_postgres.store.transaction import GUARD, OWN_ROLE, UNGUARD, PostgresUnit, Publisher, forget_transaction
+from streamfw_postgres.store.transaction import OWN_ROLE, UNGUARD, PostgresUnit, Publisher, forget_transaction
 
 from .locked_claims import HandlerClaimConnection, LockedClaim
 
@@ -100,7 +100,7 @@ class LockedTransaction(PostgresUnit):
                 raise ConnectionError("the connection was lost")
             self._prepared = link.prepared
             with self._holder.deadline():
-                await self._open_with(["savepoint streamfw", link.restoring(), GUARD])
+                await self._open_with(["savepoint streamfw", link.restoring(), *self._guard()])
         except DRIVER_ERRORS as error:
             self._not_begun()
             await self._broken()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import secrets
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -12,14 +13,14 @@ from typing import Any, cast
 import asyncpg
 from asyncpg.pool import PoolConnectionProxy
 
-from streamfw.contracts.store.watch import SilenceCheck
+from streamfw.contracts.store.watch import SilenceCheck, StatementWatch
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerClosed, BrokerUnavailable
-from streamfw_postgres.errors import DRIVER_ERRORS, translated
+from streamfw_postgres.errors import DRIVER_ERRORS, refuses_writes, translated
 
 from .dedicated import Connector
 from .settings import Isolation, Pooled
-from .silence import end_abandoned, end_if_silent, has_real_pid
+from .silence import Mark, end_abandoned, end_if_silent, has_real_pid
 
 __all__ = ["HandlerPool", "end", "handed_on", "is_ended"]
 
@@ -41,12 +42,25 @@ class _Deadline:
 
 
 class _CountingPool(asyncpg.Pool):
-    """Counts the tasks that are taking a connection, also those of handlers that have borrowed the pool."""
+    """Counts the tasks that are taking a connection. Handlers that have borrowed the pool come through `_acquire`,
+    and their statements are watched."""
 
     wanting = 0
     take_back_warm: Callable[[], None]
+    watch: Callable[[Pooled], Callable[[], None]]
+    unwatch: dict[object, Callable[[], None]]
 
     async def _acquire(self, timeout: float | None) -> object:
+        proxy = await self.take(timeout)
+        self.unwatch[proxy] = self.watch(cast(Any, proxy)._con)
+        return proxy
+
+    async def release(self, connection: Any, *, timeout: float | None = None) -> None:
+        if (unwatch := self.unwatch.pop(connection, None)) is not None:
+            unwatch()
+        await super().release(connection, timeout=timeout)
+
+    async def take(self, timeout: float | None) -> object:
         self.take_back_warm()
         self.wanting += 1
         try:
@@ -71,6 +85,8 @@ class HandlerPool:
         self.guards = True  # whether transactions for other brokers have `GUARD`
         self.silence = SilenceCheck(timeout, owner)
         self.timeout = timeout
+        self._salt = secrets.randbits(60)
+        self._has_marked = False
         self._pool: _CountingPool | None = None
         self._making = asyncio.Lock()
         self._closed = self._ticking = self._cooling = False
@@ -91,7 +107,7 @@ class HandlerPool:
             pool = self._pool or await self.made()
             # A timeout costs a task, and connecting has its own.
             waits = pool.get_size() - pool.get_idle_size() + pool.wanting >= self.size
-            return cast(Pooled, await pool.acquire(timeout=self.timeout if waits else None))
+            return cast(Pooled, await pool.take(self.timeout if waits else None))
         except TimeoutError as error:
             raise BrokerUnavailable(
                 f"Postgres: no free connection for a transactional handler within {self.timeout:g} s: "
@@ -143,7 +159,22 @@ class HandlerPool:
                     record_class=asyncpg.Record,
                 )
                 self._pool.take_back_warm = self._return_warm
+                self._pool.watch = self._watch_borrowed
+                self._pool.unwatch = {}
             return self._pool
+
+    def _watch_borrowed(self, link: Pooled) -> Callable[[], None]:
+        """Watch a connection that a handler has taken by itself, until the returned function is called."""
+        link.watch = watch = StatementWatch()
+        self.watch(watch, link, None, is_marked=False)
+
+        def unwatch() -> None:
+            link.watch = None
+            self.silence.remove(watch)
+            if refuses_writes(watch.error):
+                end(link)  # the address may lead to the primary by now
+
+        return unwatch
 
     def deadline(self, connection: Pooled) -> _Deadline:
         """Start a timer that ends the connection, for our own statements in a handler's transaction."""
@@ -152,10 +183,41 @@ class HandlerPool:
             self._tick()
         return deadline
 
-    async def probe(self, link: Pooled, still_waits: Callable[[], bool]) -> None:
+    def marking(self, link: Pooled, lender: object) -> list[str]:
+        """Return the statements by which the server can find the transaction of `link` behind a pooler."""
+        if lender in self.direct:
+            return []
+        self._has_marked = True
+        return [Mark(link, self._salt).sql]
+
+    def watch(self, watch: StatementWatch, link: Pooled, lender: object, is_marked: bool) -> None:
+        """Add a connection to `silence`, if the server can find its session."""
+        if lender in self.direct:
+            self.silence.add(watch, partial(self.probe, link, None))
+        elif is_marked:
+            self.silence.add(watch, partial(self.probe, link, Mark(link, self._salt)))
+
+    async def probe(self, link: Pooled, mark: Mark | None, still_waits: Callable[[], bool]) -> None:
         """See `SilenceCheck`."""
-        if not is_ended(link) and await end_if_silent(self._connect, self.timeout, link.get_server_pid(), still_waits):
+        if await self.is_silent(link, mark, still_waits):
             end(link)
+
+    async def is_silent(self, link: Pooled, mark: Mark | None, still_waits: Callable[[], bool]) -> bool:
+        """See `end_if_silent`."""
+        if is_ended(link):
+            return False
+        return await end_if_silent(self._connect, self.timeout, mark or link.get_server_pid(), still_waits)
+
+    def abandon(self, connection: Pooled) -> None:
+        """End a connection that does not answer, and then its session on the server."""
+        if not is_ended(connection) and not self._closed:
+            sessions: list[int | Mark] = [connection.get_server_pid()]
+            if self._has_marked:
+                sessions.append(Mark(getattr(connection, "_con", connection), self._salt))
+            for session in sessions:
+                ending = partial(end_abandoned, self._connect, self.timeout, session, time.monotonic())
+                self.silence.start(session, ending)
+        end(connection)
 
     def is_wanted(self) -> bool:
         """Return whether a task may be waiting for a connection."""
@@ -167,10 +229,7 @@ class HandlerPool:
             deadline.ticks += 1
             if deadline.ticks > _TICKS:
                 deadline.cancel()
-                if not is_ended(deadline.connection) and not self._closed:
-                    pid = deadline.connection.get_server_pid()
-                    self.silence.start(pid, partial(end_abandoned, self._connect, self.timeout, pid, time.monotonic()))
-                end(deadline.connection)
+                self.abandon(deadline.connection)
         self._ticking = bool(self._deadlines)
         if self._ticking:
             asyncio.get_running_loop().call_later(self.timeout / _TICKS, self._tick)

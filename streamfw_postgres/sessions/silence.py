@@ -1,20 +1,25 @@
 """Asks the server about a session whose statement has no answer.
 
-For a handler's statement, this does not work behind a pooler, or for an ORM that logs in as another user than the
-broker. It also misses asyncpg's explicit prepared statements, cursors and ``copy`` methods.
+A pooler makes the process id up. There, a handler's transaction holds an advisory lock as its *mark*, which the server
+lists with the real id. Of another user's session, the server only tells whether it exists, unless the broker's user has
+``pg_read_all_stats``. asyncpg's explicit prepared statements, cursors and ``copy`` methods are not watched.
 """
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
+
+from streamfw.errors import BrokerRefused
 
 from .dedicated import Connector, DedicatedConnection
 from .settings import Pooled
 
-__all__ = ["end_abandoned", "end_if_silent", "has_real_pid"]
+__all__ = ["Mark", "end_abandoned", "end_if_silent", "has_real_pid"]
 
+log = logging.getLogger("streamfw.postgres")
 # $1 pid, $2 seconds. No row: after a failover, the server has no such session, or a newer one with that number. The
 # state of another user's session is null.
 _IDLE: Final = """
@@ -22,6 +27,24 @@ select state like 'idle%' and state_change < now() - $2::float8 / 2 * interval '
 where pid = $1 and datname = current_database()
   and (backend_start < now() - $2::float8 * interval '1 s') is not false"""
 _END: Final = "select pg_terminate_backend(pid) from pg_stat_activity where pid = $1 and state like 'idle in tr%'"
+_MARKED: Final = "select pid from pg_locks where locktype = 'advisory' and (classid, objid, objsubid) = (7379, $1, 2)"
+
+
+class Mark(NamedTuple):
+    """Tells the transactions of `link` from all others. `salt` tells its process from others."""
+
+    link: object
+    salt: int
+
+    @property
+    def key(self) -> int:
+        """The number of the lock."""
+        return hash((id(self.link), self.salt)) % 2**31
+
+    @property
+    def sql(self) -> str:
+        """The statement that marks the current transaction."""
+        return f"select pg_catalog.pg_try_advisory_xact_lock_shared(7379, {self.key})"
 
 
 async def has_real_pid(link: Pooled) -> bool:
@@ -29,23 +52,28 @@ async def has_real_pid(link: Pooled) -> bool:
     return await link.execute(f"select where pg_catalog.pg_backend_pid() = {link.get_server_pid()}") == "SELECT 1"
 
 
-async def end_abandoned(connect: Connector, timeout: float, pid: int, abandoned_at: float) -> bool:
+async def end_abandoned(connect: Connector, timeout: float, session: int | Mark, abandoned_at: float) -> bool:
     """Like `end_if_silent`, for a connection that we have closed. A proxy may answer its keepalive probes for ever."""
-    return await end_if_silent(connect, timeout, pid, lambda: True, time.monotonic() - abandoned_at)
+    return await end_if_silent(connect, timeout, session, lambda: True, time.monotonic() - abandoned_at)
 
 
 async def end_if_silent(
-    connect: Connector, timeout: float, pid: int, still_waits: Callable[[], bool], late: float = 0.0
+    connect: Connector, timeout: float, session: int | Mark, still_waits: Callable[[], bool], late: float = 0.0
 ) -> bool:
     """Return whether the server does not work on the statement that has waited for `timeout` seconds. Then its session
-    is ended, because it would keep its locks. `late`: further seconds since then. Raises `BrokerError`."""
+    is ended, because it would keep its locks. `session`: its process id or mark. `late`: further seconds since then.
+    Raises `BrokerError`."""
     asking = DedicatedConnection("asking about a silent connection", connect, timeout)
     try:
+        pid = await asking.value(_MARKED, session.key) if isinstance(session, Mark) else session
         rows = await asking.fetch(_IDLE, pid, timeout + late)
         if not still_waits() or (rows and not rows[0][0]):
             return False
         if rows:
-            await asking.fetch(_END, pid)
+            try:
+                await asking.fetch(_END, pid)
+            except BrokerRefused as error:
+                log.warning("a silent session keeps its locks: run `select pg_terminate_backend(%d)` (%s)", pid, error)
         return True
     finally:
         await asking.close()

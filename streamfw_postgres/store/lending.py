@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from typing import Annotated, Any, Final, TypeAlias, TypeVar, cast
 
 import asyncpg
 
+from streamfw.brokerkit.store.orm_waits import OrmWatch
 from streamfw.contracts.store.sql import Loan
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.vocabulary.parameters import Borrowed
@@ -24,6 +25,7 @@ __all__ = [
     "Pool",
     "SyncPool",
     "link_of",
+    "orm_watch",
     "refuse_standby",
     "require_same_database",
     "warn_of_weaker_isolation",
@@ -77,15 +79,28 @@ SyncPool: TypeAlias = Annotated[BlockingPool, Borrowed(blocking=True)]
 
 def link_of(loan: Loan, isolation: Isolation) -> tuple[Pooled, Isolation]:
     """Return the ORM's connection with the methods of asyncpg, and the stricter of the two isolation levels."""
-    link, own = loan.driver, loan.isolation
-    if hasattr(link, "pgconn"):
+    link = _linked(loan.driver)
+    own = getattr(link, "isolation", loan.isolation)
+    return link, next(level for level in _LEVELS if level in (own, isolation))
+
+
+def _linked(driver: object) -> Pooled:
+    if hasattr(driver, "pgconn"):
         from .psycopg import PsycopgLink
 
-        link = PsycopgLink(cast(Any, link))
-        own = link.isolation
-    elif not isinstance(link, asyncpg.Connection):
-        raise BrokerRefused(f"Postgres: the ORM uses {type(link).__module__}: asyncpg or psycopg 3 is needed")
-    return cast(Pooled, link), next(level for level in _LEVELS if level in (own, isolation))
+        return cast(Pooled, PsycopgLink(cast(Any, driver)))
+    if not isinstance(driver, asyncpg.Connection):
+        raise BrokerRefused(f"Postgres: the ORM uses {type(driver).__module__}: asyncpg or psycopg 3 is needed")
+    return cast(Pooled, driver)
+
+
+def orm_watch(pool: HandlerPool, lender: object) -> OrmWatch:
+    """Return the watch for an ORM that lends a connection, or takes it back."""
+
+    async def is_silent(driver: object, still_waits: Callable[[], bool]) -> bool:
+        return lender in pool.direct and await pool.is_silent(_linked(driver), None, still_waits)
+
+    return OrmWatch(pool.silence, lambda driver: pool.abandon(_linked(driver)), is_silent)
 
 
 async def refuse_standby(loan: Loan, link: Pooled) -> None:

@@ -15,7 +15,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Mapping, Sequence
-from functools import partial
 from types import TracebackType
 from typing import Final, Protocol, Self, cast
 
@@ -30,13 +29,13 @@ from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, Publi
 from streamfw.message import Outgoing
 from streamfw.outcome import Ack, Outcome
 from streamfw.unit_of_work import refusals
-from streamfw_postgres.errors import DRIVER_ERRORS, translated
+from streamfw_postgres.errors import DRIVER_ERRORS, refuses_writes, translated
 from streamfw_postgres.publish.changes import Changes
 from streamfw_postgres.sessions.pool import HandlerPool, end, is_ended
 from streamfw_postgres.sessions.settings import NOT_YOURS, Isolation, Pooled, handler_cut, limits_of
 from streamfw_postgres.sessions.silence import has_real_pid
 
-from .lending import link_of, refuse_standby, require_same_database, warn_of_weaker_isolation
+from .lending import link_of, orm_watch, refuse_standby, require_same_database, warn_of_weaker_isolation
 from .scripts import Statement, run_script
 
 __all__ = [
@@ -62,6 +61,8 @@ UNGUARD: Final = "close streamfw_guard"
 OWN_ROLE: Final = "set local role to default"
 _NOTE_ROLE: Final = "select pg_catalog.set_config('streamfw.role', pg_catalog.current_setting('role'), true)"
 _NOTED_ROLE: Final = "select pg_catalog.set_config('role', pg_catalog.current_setting('streamfw.role'), true)"
+# A former primary may stay up, read-only. Only a new connection leads to its successor.
+_ROLLBACK_AND_ASK: Final = "rollback;select where pg_catalog.current_setting('transaction_read_only')::bool"
 _IDLE_LIMIT: Final = "idle_in_transaction_session_timeout"
 _LONGEST_LIMIT: Final = 2_147_483.0  # seconds; the server takes milliseconds as an int4
 _SHUT_DOWN: Final = ("57P01", "57P02")  # by an administrator or a crash, so by no time limit
@@ -116,6 +117,7 @@ class PostgresUnit(UnitOfWork):
     _publisher: Publisher
     _pool: HandlerPool
     _prepared: set[str] | None = None
+    _guarded = True
 
     async def execute(self, sql: str, values: Sequence[object]) -> None:
         """See `UnitOfWork.execute`."""
@@ -144,8 +146,11 @@ class PostgresUnit(UnitOfWork):
         watch.is_open = lambda: link.is_closed() or link.is_in_transaction()
         if hasattr(link, "watch"):  # an ORM's own connection has none
             link.watch = watch
-        if self.terms.lender in self._pool.direct:
-            self._pool.silence.add(watch, partial(self._pool.probe, link))
+        self._pool.watch(watch, link, self.terms.lender, is_marked=self._guarded)
+
+    def _guard(self) -> list[str]:
+        """Return `GUARD`, and the mark that a transaction needs behind a pooler. Both count as its first query."""
+        return [*self._pool.marking(self.link, self.terms.lender), GUARD]
 
     async def _take_back(self) -> None:
         """Wait for publishes that have begun, and stop watching."""
@@ -182,7 +187,7 @@ class PooledTransaction(PostgresUnit):
     """A transaction on a connection of the handlers' pool or of an ORM, for a handler on any broker."""
 
     _open = _committed = False
-    _guarded = True
+    _takes_no_writes = False
     _ends_last = False  # whether our statements follow the handler even if it is not shared
     _limits: Mapping[str, float] = {}
 
@@ -217,7 +222,7 @@ class PooledTransaction(PostgresUnit):
             if self.loan is not None and (self.terms.shared or self._ends_last):
                 script.append(_NOTE_ROLE)
             self._guarded = pool.guards or self.terms.shared or type(self) is not PooledTransaction
-            await self._begin([*script, GUARD] if self._guarded else script)
+            await self._begin([*script, *self._guard()] if self._guarded else script)
             self._hand_over()
         except BaseException as error:
             stale = isinstance(error, asyncpg.InvalidSQLStatementNameError | asyncpg.DuplicatePreparedStatementError)
@@ -236,7 +241,8 @@ class PooledTransaction(PostgresUnit):
 
     async def _borrow(self, lender: Lender) -> Isolation:
         """Take the connection of an ORM, and return the isolation level for it."""
-        self.loan = loan = await lender.lend(self._pool)
+        with orm_watch(self._pool, lender):
+            self.loan = loan = await lender.lend(self._pool)
         try:
             self.link, isolation = link_of(loan, self._pool.isolation)
         except BrokerRefused:
@@ -357,7 +363,9 @@ class PooledTransaction(PostgresUnit):
                 await self._pool.release(self.connection)
             else:
                 self.loan.begun(None)
-                await self.loan.close(self._committed)
+                self.loan.lost |= self.link.is_closed()
+                with orm_watch(self._pool, self.terms.lender):
+                    await self.loan.close(self._committed)
 
     async def _roll_back(self) -> None:
         link = self.link
@@ -365,7 +373,9 @@ class PooledTransaction(PostgresUnit):
         try:
             await self._take_back()
             if not link.is_closed() and link.is_in_transaction():
-                await link.execute("rollback")
+                self._takes_no_writes = await link.execute(_ROLLBACK_AND_ASK) == "SELECT 1"
+            if self._takes_no_writes:
+                end(link)
         except BaseException as error:
             end(link)  # rolls back
             if not isinstance(error, DRIVER_ERRORS):
@@ -381,15 +391,18 @@ class PooledTransaction(PostgresUnit):
     ) -> None:
         """Roll back, unless `finish` was called. The deliveries stay open. If a statement of the handler failed because
         the connection was lost, raises the reason instead: `BrokerRefused` for a time limit of the database user,
-        otherwise `BrokerUnavailable`."""
+        otherwise `BrokerUnavailable`. That is also raised if the server has become read-only."""
         if not self._open:
             return
         if error is not None and self.watch is not None:
             error = self.watch.ungrouped(error)
         lost = isinstance(error, DRIVER_ERRORS if self.loan is None else Exception) and is_ended(self.link)
         publish_was_cut = isinstance(error, BrokerError | PublishError) and is_ended(self.link)
+        was_refused = isinstance(error, Exception) and self.watch is not None and refuses_writes(self.watch.error)
         self._drop_outdated(error)
         await self._leave()
+        if self._takes_no_writes and (was_refused or refuses_writes(error)):
+            raise BrokerUnavailable("Postgres: the server of a handler's transaction is read-only") from error
         too_late = getattr(getattr(error, "__cause__", None) or error, "sqlstate", None) == "25001"
         if too_late and "SET TRANSACTION" in str(error) and self._guarded and type(self) is PooledTransaction:
             self._pool.guards = False  # the guard counts as the first query

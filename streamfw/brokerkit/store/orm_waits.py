@@ -15,12 +15,13 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from typing import Literal, TypeAlias, TypeVar
+from typing import Literal, ParamSpec, TypeAlias, TypeVar
 
 from streamfw.contracts.store.watch import SilenceCheck
 
 __all__ = ["OrmWatch", "as_round_trip", "report_wait", "with_orm_watch"]
 
+P = ParamSpec("P")
 T = TypeVar("T")
 Wait: TypeAlias = Literal["round trip", "listener", "hook", "connecting"]
 Proof: TypeAlias = Callable[[object, Callable[[], bool]], Awaitable[bool]]
@@ -86,14 +87,14 @@ def as_round_trip(send: Callable[[T], object], connection: T) -> object:
         report_wait(*before)
 
 
-def with_orm_watch(function: Callable[[], T]) -> Callable[[], T]:
-    """Return `function` so that it reports to the current watch from another thread."""
+def with_orm_watch(function: Callable[P, T]) -> Callable[P, T]:
+    """Return `function` so that it reports to the current watch from another thread or context."""
     watch = _WATCH.get()
 
-    def call() -> T:
+    def call(*args: P.args, **kwargs: P.kwargs) -> T:
         token = _WATCH.set(watch)
         try:
-            return function()
+            return function(*args, **kwargs)
         finally:
             _WATCH.reset(token)
 

@@ -1,0 +1,291 @@
+"""The connections of handlers go silent or read-only, whoever has lent them. No attempt is used for that."""
+
+import asyncio
+import copy
+from contextlib import ExitStack, asynccontextmanager
+
+import pytest
+from django.db import connections, transaction
+from sqlalchemy import event
+
+from streamfw import App, SharedCommit, subscriber
+from streamfw.orm.sqlalchemy import Sessions
+from streamfw_postgres import Pool
+from tests.helpers import eventually
+from tests.services.pgbouncer import pgbouncer
+from tests.services.proxy import Proxy
+
+from .sites import KINDS
+from .test_one_owner import on
+from .test_silent_sessions import send_order
+
+pytestmark = pytest.mark.slow
+PINGING = {"engine_options": {"pool_pre_ping": True}}
+
+
+def by_way_of(site, server):
+    far = copy.copy(site)
+    far.server = server
+    far.url = server.url if site.name == "mysql" else server.dsn
+    return far
+
+
+@asynccontextmanager
+async def proxied(site):
+    async with Proxy.to_tcp("127.0.0.1", site.server.port) as proxy:
+        yield proxy, by_way_of(site, site.server.at(proxy.host, proxy.port))
+
+
+@asynccontextmanager
+async def running(site, handler, components, proxy):
+    broker = site.with_options(command_timeout=1, lease=3)
+    async with App(handler, broker=broker, components=components).running() as app:
+        try:
+            yield app
+        finally:
+            proxy.resume()
+            proxy.cut()  # frees a worker that hangs
+
+
+def write(n, access):
+    return access.execute(f"insert into sale values ({n})")
+
+
+def engine_of(components):
+    engine = components[0]._maker.kw["bind"]
+    return getattr(engine, "sync_engine", engine)
+
+
+@on("postgres", "mysql")
+@pytest.mark.parametrize("kind", [*KINDS[1:], "joined"])
+async def test_an_idle_connection_of_an_orm_is_half_open(site, kind):
+    async with (
+        proxied(site) as (proxy, far),
+        far.subscriber(kind.replace("joined", "async session"), write, attempts=1, **PINGING) as (handler, components),
+    ):
+        orms = [Sessions(components[0]._maker, join=True)] if kind == "joined" else components
+        async with running(site, handler, orms, proxy) as app:
+            proxy.forget()
+            await send_order(site)
+            await eventually(lambda: site.sales() == [1] and app.health().ok)
+
+
+@on("postgres")
+async def test_the_health_check_of_djangos_pool_is_half_open(site):
+    async with proxied(site) as (proxy, far), far.subscriber("django", write, attempts=1) as (handler, components):
+        alias = components[0]._alias
+        connections.settings[alias] |= {"CONN_HEALTH_CHECKS": True, "OPTIONS": {"pool": {"min_size": 1}}}
+        try:
+            async with running(site, handler, components, proxy):
+                proxy.forget()
+                await send_order(site)
+                await eventually(site.sales)
+        finally:
+            await asyncio.to_thread(connections[alias].close_pool)
+
+
+@on("postgres")
+@pytest.mark.parametrize("kind", ["async session", pytest.param("session", marks=pytest.mark.repetition)])
+async def test_a_listener_is_ended_if_it_is_silent_and_not_if_it_is_long(site, kind):
+    statements = ["select 'silence'", "select pg_sleep(2.5)"]
+    answered = []
+
+    def listener(connection, *_):
+        if statements:
+            sql = statements.pop(0)
+            connection.cursor().execute(sql)
+            connection.rollback()
+            answered.append(sql)
+
+    async with (
+        proxied(site) as (proxy, far),
+        far.subscriber(kind, write, attempts=1) as (handler, components),
+        running(site, handler, components, proxy),
+    ):
+        event.listen(engine_of(components), "checkout", listener)
+        proxy.forget(at=b"silence")
+        await send_order(site)
+        await eventually(site.sales)
+    assert answered == ["select pg_sleep(2.5)"]
+
+
+@on("mysql")
+@pytest.mark.parametrize("kind", ["async session", "session"])
+async def test_a_connection_goes_silent_on_its_way_back_to_the_pool(site, kind):
+    async with (
+        proxied(site) as (proxy, far),
+        far.subscriber(kind, write, attempts=1, workers=1) as (handler, components),
+        running(site, handler, components, proxy),
+        App(broker=site.with_options()).running() as sender,
+    ):
+        event.listen(engine_of(components), "commit", lambda _: proxy.forget(), once=True)
+        await sender.publish_many("orders", [1, 2])
+        await eventually(lambda: site.sales() == [1, 2])
+    assert proxy.has_forgotten
+
+
+@on("postgres")
+async def test_a_hook_of_django_is_ended_if_it_is_silent_and_not_if_it_is_long(site):
+    answered = []
+
+    async def work(n, access):
+        def hook():
+            access.db.cursor().execute("select 'silence'" if n == 1 else "select pg_sleep(2.5)")
+            answered.append(n)
+
+        transaction.on_commit(hook, access.db.alias)
+
+    async with (
+        proxied(site) as (proxy, far),
+        far.subscriber("django", work, workers=1) as (handler, components),
+        running(site, handler, components, proxy),
+        App(broker=site.with_options()).running() as sender,
+    ):
+        proxy.forget(at=b"silence")
+        await sender.publish_many("orders", [1, 2])
+        await eventually(lambda: answered == [2])
+
+
+@on("postgres", "mysql")
+@pytest.mark.parametrize("kind", ["session", "django"])
+@pytest.mark.cases("repetition", site="mysql")
+async def test_health_fails_while_a_thread_hangs_in_connecting(site, kind):
+    async with (
+        proxied(site) as (proxy, far),
+        far.subscriber(kind, write, attempts=1, **PINGING) as (handler, components),
+        running(site, handler, components, proxy) as app,
+    ):
+        proxy.hang()
+        proxy.cut()
+        await send_order(site)
+        await eventually(lambda: "cannot be freed" in str(app.health()) and not app.health().ok)
+        proxy.resume()
+        proxy.cut_hanging()
+        await eventually(lambda: site.sales() and app.health().ok)
+
+
+@on("postgres")
+async def test_the_wait_for_a_full_pool_is_as_long_as_the_engine_says(site, caplog):
+    options = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 600, "pool_pre_ping": True}
+    async with (
+        site.subscriber("async session", write, engine_options=options) as (handler, components),
+        App(handler, broker=site.with_options(command_timeout=1), components=components).running(),
+    ):
+        async with components[0]._maker.kw["bind"].connect():
+            await send_order(site)
+            await asyncio.sleep(3)
+        await eventually(site.sales)
+    assert "ORM" not in caplog.text
+
+
+@on("postgres")
+@pytest.mark.pgbouncer
+@pytest.mark.parametrize(
+    ("kind", "mode", "lost"),
+    [
+        ("raw", "transaction", b"silence"),
+        ("session", "transaction", b"close streamfw_guard"),
+        pytest.param("raw", "session", b"silence", marks=pytest.mark.repetition),
+        pytest.param("django", "transaction", b"silence", marks=pytest.mark.repetition),
+    ],
+)
+async def test_behind_a_pooler_a_silent_connection_is_ended_and_a_long_statement_is_not(site, kind, mode, lost):
+    calls = []
+
+    async def work(n, access):
+        calls.append(n)
+        await write(n, access)
+        await access.execute("select 'silence'" if len(calls) == 1 else "select pg_sleep(2.5)")
+
+    with pgbouncer(site.server, mode) as pooler:
+        async with (
+            proxied(by_way_of(site, pooler)) as (proxy, far),
+            far.subscriber(kind, work, attempts=3) as (handler, components),
+            running(far if kind == "raw" else site, handler, components, proxy),
+        ):
+            proxy.forget(at=lost)
+            await send_order(site)
+            await eventually(site.sales)
+    assert calls == [1, 1]
+
+
+@on("postgres")
+@pytest.mark.parametrize("pooled", [False, pytest.param(True, marks=pytest.mark.pgbouncer)])
+async def test_under_another_role_a_vanished_session_is_left_and_a_long_statement_is_not(site, pooled):
+    calls = []
+
+    async def work(n, access):
+        calls.append(n)
+        await write(n, access)
+        vanish = "select pg_terminate_backend(pid) from pg_locks where relation = 'sale'::regclass and pid = {}"
+        if len(calls) == 1:
+            pid = access.db.connection().exec_driver_sql("select pg_backend_pid()").scalar()
+            proxy.forget()
+            admin.sql(vanish.format(pid))
+        await access.execute("select pg_sleep(2.5)")
+
+    admin = by_way_of(site, site.server.as_superuser())
+    with ExitStack() as stack:
+        server = stack.enter_context(pgbouncer(admin.server, "transaction")) if pooled else admin.server
+        async with (
+            proxied(by_way_of(site, server)) as (proxy, far),
+            far.subscriber("session", work, attempts=3, **PINGING) as (handler, components),
+            running(site, handler, components, proxy),
+        ):
+            await send_order(site)
+            await eventually(site.sales)
+    assert calls == [1, 1]
+
+
+@on("postgres")
+@pytest.mark.parametrize("fault", ["select 'silence'", "set default_transaction_read_only = on"])
+async def test_a_handler_that_has_borrowed_the_pool_gets_another_connection(site, fault):
+    faults = [fault]
+
+    @subscriber("orders")
+    async def handle(n: int, pool: Pool):
+        if faults:
+            await pool.execute(faults.pop())
+        await pool.execute("insert into sale values ($1)", n)
+
+    async with proxied(site) as (proxy, far), running(far, handle, [], proxy):
+        proxy.forget(at=b"silence")
+        await send_order(site)
+        await eventually(site.sales)
+
+
+@on("postgres")
+@pytest.mark.parametrize(
+    ("kind", "way"),
+    [*((kind, way) for kind in KINDS for way in ("lease", "store")), ("raw", "rowlock"), ("raw", "shared")],
+)
+async def test_handlers_leave_a_connection_that_has_become_read_only(site, kind, way):
+    """As on a former primary, whose address leads to the new one."""
+
+    async def work(n, access):
+        await write(n, access)
+        if n == 1:
+            await access.execute("set default_transaction_read_only = on")
+
+    options = {"store": {"transactional": "db"}, "shared": {"commit": SharedCommit(4, 0.01)}}.get(way, {})
+    url = site.with_options(form="rowlock" if way == "rowlock" else "lease")
+    brokers = {"default": "memory://", "db": url} if way == "store" else {"default": url}
+    async with (
+        site.subscriber(kind, work, attempts=1, workers=1, **options) as (handler, components),
+        App(handler, brokers=brokers, components=components).running() as app,
+    ):
+        await app.publish("orders", 1)
+        await eventually(site.sales)
+        await app.publish("orders", 2)
+        await eventually(lambda: site.sales() == [1, 2])
+
+
+@on("postgres")
+async def test_a_handler_that_makes_its_own_transaction_read_only_fails(site):
+    async def work(n, access):
+        await access.execute("set transaction read only")
+        await write(n, access)
+
+    async with site.subscriber("raw", work, attempts=1) as (handler, _):
+        await site.handled(App(handler, broker=site.with_options()), [1])
+    assert site.sales() == []
