@@ -171,6 +171,7 @@ nav:
       - changes/debezium.md
       - changes/outbox-in-the-log.md
       - changes/failover.md
+      - changes/patroni.md
       - changes/gaps.md
   - Brokers:
       - brokers/README.md

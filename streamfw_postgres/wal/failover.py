@@ -38,6 +38,7 @@ _FAILOVER: Final = "select slot_name::text from pg_replication_slots where failo
 _COPIES: Final = f"""
 select slot_name::text, synced, temporary, {REASON_SQL} from pg_replication_slots s where slot_name = any($1::text[])"""
 _LOSES: Final = "a failover would lose the slot"
+_BLOCKS: Final = "of its own, which is never synced, and blocks the synchronization"
 
 
 class FailoverWatch:
@@ -70,10 +71,11 @@ class FailoverWatch:
         physical = {name: (active, feedback) for name, active, feedback in await primary.fetch(_PHYSICAL)}
         ((synchronizes,),) = await fetch_facts(primary, _SYNCHRONIZES)
         is_unknown = not primary.refused.keys().isdisjoint(("pg_stat_activity", "pg_stat_replication"))
-        faults = list(_faults_of_primary(facts, physical, synchronizes or is_unknown))
         kept = [name for (name,) in await primary.fetch(_FAILOVER, list(slots))]  # the reader alters the others
-        for more in await asyncio.gather(*(self._ask(host, sorted(kept)) for host in self._hosts)):
-            faults += more
+        answers = await asyncio.gather(*(self._ask(host, sorted(kept)) for host in self._hosts))
+        of_standbys = [fault for answer in answers for fault in answer]
+        is_explained = any(_BLOCKS in fault for fault in of_standbys)
+        faults = [*_faults_of_primary(facts, physical, synchronizes or is_unknown or is_explained), *of_standbys]
         for fault in faults:
             if fault not in self._told:
                 log.warning("failover=True: %s", fault)
@@ -120,7 +122,8 @@ def _faults_of_primary(facts: ServerFacts, physical: dict[str, tuple[bool, bool]
         yield f"no standby sends feedback, so {_LOSES}: set hot_standby_feedback = on there"
     elif not synchronizes:
         yield (
-            f"no standby synchronizes slots, so {_LOSES}: a standby needs sync_replication_slots = on, a dbname in "
+            f"no standby synchronizes slots, so {_LOSES}: if a standby was the primary before, drop its own failover "
+            "slots there, which block that. Otherwise it needs sync_replication_slots = on, a dbname in "
             "primary_conninfo, and wal_level = logical"
         )
     if not awaited:
@@ -133,7 +136,7 @@ def _faults_of_primary(facts: ServerFacts, physical: dict[str, tuple[bool, bool]
             state = "which no standby reads" if name in physical else "which is no physical slot there"
             yield (
                 f"synchronized_standby_slots of the primary names {name!r}, {state}, so no change is delivered: start "
-                "that standby, or take the name out"
+                f"that standby, or take the name out. Slots that standbys read: {', '.join(following) or 'none'}"
             )
 
 
@@ -161,7 +164,7 @@ def _fault_of_copy(slot: str, copy: tuple[bool, bool, str | None] | None) -> str
         return f"has not synced slot {slot!r} yet, so {_LOSES}"
     synced, temporary, reason = copy
     if not synced:
-        return f"has a slot {slot!r} of its own, which is never synced: drop it there"
+        return f"has a slot {slot!r} {_BLOCKS}: drop it there"
     if reason is not None:
         return f"has lost its copy of slot {slot!r}: {why_lost(reason)}"
     if temporary:

@@ -79,6 +79,7 @@ GUARANTEES = {
     "Exactly once": {
         "Postgres": ["postgres-outages", "postgres-chores"],
         "changes with an inbox": ["postgres-wal"],
+        "Postgres on Patroni": ["patroni"],
         "Kafka to Kafka": ["kafka-transactions"],
         "outbox, Kafka, inbox": ["exactly-once-kafka"],
         "outbox, RabbitMQ, inbox": ["exactly-once-rabbit"],

@@ -31,6 +31,7 @@ from tests.faults.order import order_run
 from tests.faults.outages import outage_run
 from tests.faults.own_faults import OwnRun, own_poison_run
 from tests.faults.own_member import POISONED, SUBSCRIBERS
+from tests.faults.patroni import patroni_round
 from tests.faults.rabbit_cuts import rabbit_cut_run
 from tests.faults.rabbit_faults import KILLED
 from tests.faults.rebalance_oracle import Findings
@@ -50,7 +51,7 @@ from tests.generated.combinations.running import soak_round
 from tests.generated.combinations.site import servers as combination_servers
 from tests.own_tables.trials import try_everywhere
 from tests.rabbit.rabbit_kit import TRANSPORTS
-from tests.services import kafka, mysql, nats, postgres, rabbit, redis
+from tests.services import kafka, mysql, nats, patroni, postgres, rabbit, redis
 from tests.services.kafka import OwnKafka
 from tests.services.postgres import OwnPostgres, Postgres
 from tests.services.rabbit import OwnRabbit
@@ -520,6 +521,15 @@ SUITES: tuple[Suite[Any], ...] = (
         nullcontext,
         rounds=12,
         seconds=210,
+    ),
+    Suite(
+        "patroni",
+        "the manual's steps on two members of Patroni, then a switchover, a primary that is killed and stays silent, "
+        "and a pause during a deploy. A raw handler, a session and a reader of changes have each effect once",
+        patroni_round,
+        patroni.cluster,
+        rounds=2,
+        seconds=140,
     ),
     Suite(
         "postgres-wal-tables",
