@@ -95,7 +95,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 @pytest.hookimpl(specname="pytest_pycollect_makeitem", tryfirst=True)
 def pytest_leave_out_marked(collector: pytest.Module | pytest.Class, name: str, obj: object) -> list | None:
-    if not name.startswith("test_") or not _is_plain_make_test(collector.config):
+    if not (name.startswith("test_") and callable(obj) and _is_plain_make_test(collector.config)):
         return None
     markers = _markers(collector) | {marker.name for marker in getattr(obj, "pytestmark", ())}
     if markers & _NOT_QUICK:

@@ -223,7 +223,7 @@ async def test_a_timeout_is_not_early() -> None:
         finally:
             took.append(now() - began)
 
-    await run_all(handle, prepared(12), workers=3, timeout=0.05, policy=Policy(attempts=1))
+    await run_all(handle, prepared(12), workers=3, timeout=0.05, policy=Policy(attempts=1), clock=now)
     assert len(took) == 12
     assert min(took) >= 0.049
     assert max(took) < 0.06, "and by one timer, not by a wheel of ticks"
