@@ -1,7 +1,10 @@
 """Drains a subscriber. The handler of ``on_dead_letter=`` goes last, because its subscriber's drain can make letters.
 
-Another process may take those letters, so only the broker knows whether some are left. Counting is slow. So the broker
-is asked only if this process has made or handled a letter, and has none in work.
+A call that the deadline cancels is repeated later, and may pay a refund twice. So letters begin only in the first half
+of the time that is left.
+
+Another process may take the letters, so only the broker knows whether some are left. Counting is slow, so the broker is
+asked only if this process has made or fetched a letter.
 """
 
 from __future__ import annotations
@@ -15,6 +18,8 @@ from typing import Final, NamedTuple
 from streamfw.broker import Connection
 from streamfw.contracts.administration import Administration
 from streamfw.engine.assembly.built import BuiltSubscriber
+from streamfw.engine.runtime.pump import GRACE, Pump
+from streamfw.engine.runtime.state.plan import Counters
 from streamfw.errors import StreamError
 
 __all__ = ["drain"]
@@ -41,11 +46,15 @@ async def drain(
     """See `Pump.drain`."""
     pump = subscriber.pump
     failing = subscriber.letters_of
+    if failing is None or subscriber.paused or pump.state != "live":
+        await pump.drain(deadline, leave_threads)
+        return
+    letters = _LastLetters(subscriber, failing, connections[subscriber.broker])
     try:
-        if failing is not None and not subscriber.paused and pump.state == "live":
-            await _LastLetters(subscriber, failing, connections[subscriber.broker]).handle(deadline)
+        await letters.handle(deadline)
     finally:
         await pump.drain(deadline, leave_threads)
+    await letters.warn_of_rest(deadline + GRACE)
 
 
 class _LastLetters:
@@ -55,44 +64,59 @@ class _LastLetters:
         self._handler = handler
         self._failing = failing
         self._connection = connection
-        self._pump = handler.pump
+        self._pump: Pump = handler.pump
+        self._clock = asyncio.get_running_loop().time
 
     async def handle(self, deadline: float) -> None:
-        """Return when no letter is due, or at the deadline. Warn if some remain."""
-        try:
-            async with asyncio.timeout_at(deadline):
-                while self._failing.pump.state in ("live", "draining"):  # noqa: ASYNC110
-                    await asyncio.sleep(_LOOK)
-                if not self._estimate().due and not self._pump.counters.fetched:
-                    return
-                backlog = await self._work_off()
-        except TimeoutError:
-            backlog = self._estimate()
-        if any(backlog) or self._pump.in_flight or self._pump.retries.waiting():
+        """Return when no further letter should begin. An idle handler waits for its subscriber until the deadline."""
+        halfway = (self._clock() + deadline) / 2
+        while self._subscriber_runs():
+            if self._clock() > (halfway if self._is_busy() else deadline):
+                return
+            await asyncio.sleep(_LOOK)
+        if self._has_had_letters():
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._work_off(), (deadline - self._clock()) / 2)
+
+    async def warn_of_rest(self, deadline: float) -> None:
+        """Warn if letters remain after both drains."""
+        while self._subscriber_runs() and self._clock() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(_LOOK)
+        if self._has_had_letters() and (self._pump.retries.waiting() or any(await self._count())):
             d = self._handler.declaration
             logger.warning(_REMAIN, self._failing.declaration.where, d.name, d.handler_name)
 
-    async def _work_off(self) -> _Backlog:
-        """Wait for two counts in a row without a due letter, because one may be on its way to this process."""
+    async def _work_off(self) -> None:
+        """Allow one call for each letter that is due now. Further letters and retries must not prolong the drain."""
         pump = self._pump
-        clock = asyncio.get_running_loop().time
-        fetched = pump.counters.fetched
-        idle_since = clock()
-        empty_counts = 0
-        backlog = self._estimate()
-        while pump.state == "live":
-            idle = clock() - idle_since
-            if pump.in_flight > len(pump.lanes.retries) or pump.counters.fetched != fetched:
-                fetched = pump.counters.fetched
-                idle_since = clock()
+        due = (await self._count()).due + pump.in_flight
+        calls = self._calls()
+        goal = calls + max(due, self._estimate().due)
+        idle_since = self._clock()
+        empty_counts = 0  # It takes two, because a letter may be on its way to this process.
+        while pump.state == "live" and calls < goal:
+            idle = self._clock() - idle_since
+            await asyncio.sleep(max(_LOOK, idle / 4))
+            if self._is_busy() or self._calls() != calls:
+                calls = self._calls()
+                idle_since = self._clock()
                 empty_counts = 0
             elif empty_counts == 2 or idle > (_BEHIND_RETRY if pump.lanes.retries else _ARRIVAL):
-                break
+                return
             else:
-                backlog = await self._count()
-                empty_counts = 0 if backlog.due else empty_counts + 1
-            await asyncio.sleep(max(_LOOK, idle / 4))
-        return backlog
+                empty_counts = 0 if (await self._count()).due else empty_counts + 1
+
+    def _subscriber_runs(self) -> bool:
+        return self._failing.pump.state in ("live", "draining")
+
+    def _is_busy(self) -> bool:
+        return self._pump.in_flight > len(self._pump.lanes.retries)
+
+    def _has_had_letters(self) -> bool:
+        return bool(self._estimate().due or self._pump.counters.fetched)
+
+    def _calls(self) -> int:
+        return _passed_on(self._pump.counters) + self._pump.counters.retried
 
     async def _count(self) -> _Backlog:
         own = self._handler.subscription
@@ -106,6 +130,9 @@ class _LastLetters:
     def _estimate(self) -> _Backlog:
         """Count the letters that this process has made and not passed on."""
         made = self._failing.earlier.dead + self._failing.pump.counters.dead
-        runs = (self._handler.earlier, self._pump.counters)
-        passed_on = sum(counters.acked + counters.dropped + counters.dead for counters in runs)
+        passed_on = _passed_on(self._handler.earlier) + _passed_on(self._pump.counters)
         return _Backlog(max(0, made - passed_on))
+
+
+def _passed_on(counters: Counters) -> int:
+    return counters.acked + counters.dropped + counters.dead

@@ -1,0 +1,95 @@
+"""The handler of ``on_dead_letter=`` drains after its subscriber."""
+
+import asyncio
+from contextlib import nullcontext
+
+import pytest
+
+from streamfw import App, DeadLetter, Retry, Template
+from tests.helpers import PATIENCE, eventually
+from tests.virtual_time import elapsed, in_virtual_time
+
+from .cell import cells
+from .forms import FORMS, LONG
+from .test_templates import PLAIN, SERVERS
+
+REMAIN = "dead letters still wait"
+
+
+async def fail_during_the_drain(cell, refund, is_template, drain_timeout=PATIENCE):
+    """Return the number of listed letters."""
+    form = FORMS[cell.form]
+    brokers = form.brokers(cell.site, LONG)
+    app = App(name=cell.site.name, brokers=brokers, store=form.app_store, watchdog=None, drain_timeout=drain_timeout)
+    name = f"{cell.site.name}.acme"
+    has_begun = asyncio.Event()
+
+    @app.subscriber(Template(f"{cell.site.name}.{{tenant}}") if is_template else name, on_dead_letter=refund)
+    async def ship(order: int) -> None:
+        (own,) = [one for one in app.build().subscribers if one.subscription.name == name]
+        has_begun.set()
+        await eventually(lambda: own.pump.state == "draining")
+        raise DeadLetter("no such address")
+
+    async with app.running(), app.subscribe(ship, tenant="acme") if is_template else nullcontext():
+        await app.publish(name, 1)
+        await has_begun.wait()
+    return len(await (await cell.client.connection().dead_letters(f"{name}.dead")).list())
+
+
+@pytest.mark.parametrize("is_template", [True, False])
+@cells(f"memory-none {SERVERS}", among=PLAIN)
+async def test_the_last_message_is_refunded(cell, is_template, caplog):
+    refunds = []
+
+    async def refund(order: int) -> None:
+        refunds.append(order)
+
+    assert await fail_during_the_drain(cell, refund, is_template) == 1
+    assert refunds == [1]
+    assert REMAIN not in caplog.text
+
+
+@cells(f"memory-none {SERVERS}", among=PLAIN)
+async def test_a_refund_that_is_not_due_is_left_with_a_warning(cell, caplog):
+    async def refund(order: int) -> None:
+        raise Retry(after=3600)
+
+    assert await fail_during_the_drain(cell, refund, is_template=True, drain_timeout=3600) == 0
+    assert caplog.text.count(REMAIN) == 1
+
+
+@pytest.mark.slow
+@cells("memory-none", among=["memory-none"])
+async def test_a_hanging_refund_ends_with_the_drain(cell, caplog):
+    async def refund(order: int) -> None:
+        await asyncio.Event().wait()
+
+    assert await fail_during_the_drain(cell, refund, is_template=True, drain_timeout=2) == 0
+    assert caplog.text.count(REMAIN) == 1
+
+
+@pytest.mark.parametrize(("letters", "is_away", "most_seconds"), [(100, False, 19), (2, True, 12)])
+@in_virtual_time
+async def test_a_backlog_or_an_outage_does_not_use_up_the_drain(letters, is_away, most_seconds, caplog):
+    running = []
+
+    async def refund(order: int) -> None:
+        running.append(order)
+        await asyncio.sleep(1.3)
+        running.remove(order)
+        if is_away:
+            raise Retry(after=0, counted=False)
+
+    app = App(broker="memory://", watchdog=None, drain_timeout=30)
+
+    @app.subscriber("orders", on_dead_letter=refund)
+    async def ship(order: int) -> None:
+        raise DeadLetter("no such address")
+
+    async with app.running():
+        await app.publish_many("orders", list(range(letters)))
+        await asyncio.sleep(1)
+    assert running == [], "a refund was cancelled"
+    assert elapsed() < most_seconds
+    assert caplog.text.count(REMAIN) == 1
