@@ -79,11 +79,11 @@ def _own_guarantees(one: BuiltSubscriber, broker: Broker, app_store: str | None)
         yield "rates", "hold over restarts" if stored else "start anew in each process; a store would keep them"
     if app_store not in (None, one.broker) and not isinstance(one.subscription.source, QueueTable):
         yield "delays", f"never early; they wait in the store {app_store!r}, and a relay passes them on"
-    yield from _of_transactions(one)
+    yield from _of_transactions(one, app_store)
     yield from _of_middleware(one)
 
 
-def _of_transactions(one: BuiltSubscriber) -> Iterator[tuple[str, str]]:
+def _of_transactions(one: BuiltSubscriber, app_store: str | None) -> Iterator[tuple[str, str]]:
     plan = one.transaction
     if plan.requires_inbox:
         yield "transactions", _IN_STORE.format(plan.database)
@@ -91,6 +91,11 @@ def _of_transactions(one: BuiltSubscriber) -> Iterator[tuple[str, str]]:
         words = f"in {plan.database!r}: the handler's writes are committed first, then its message is settled"
         if plan.deduplication is None:
             words += _NO_INBOX.format(plan.database)
+        yield "transactions", words
+    elif plan.settles and app_store not in (None, plan.database):
+        words = f"in {plan.database!r}, not in the store: the handler's writes and the acknowledgement are one commit"
+        if plan.deduplication != "inbox":
+            words += "; no inbox is part of that transaction, so two messages with one id can both be handled"
         yield "transactions", words
     if (commit := one.declaration.commit) is not None:
         yield (

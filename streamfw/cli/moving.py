@@ -9,9 +9,7 @@ import msgspec
 from streamfw.broker import Broker
 from streamfw.contracts.store.transactions import Transactions
 from streamfw.engine.assembly.built import Built, BuiltSubscriber
-from streamfw.engine.assembly.transaction_plan import (
-    plan_transaction,
-)
+from streamfw.engine.assembly.transaction_plan import plan_transaction
 from streamfw.errors import BuildError
 from streamfw.observe.differences import differences
 from streamfw.observe.guarantees import OVERALL, UNKNOWN

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.engine.assembly.built import Built, BuiltSubscriber
+from streamfw.engine.assembly.transaction_plan import TransactionPlan
 
 from .output import console, handler_of, say, source_of, table
 
@@ -38,7 +39,15 @@ def _cells(one: BuiltSubscriber) -> tuple[str, ...]:
         "every process" if is_broadcast(subscription.name) else subscription.group,
         str(declaration.workers),
         f"by {declaration.ordered_by}" if declaration.ordered_by else "none",
-        "yes" if one.transaction.database else "no",
+        _transaction(one.transaction),
         "no limit" if declaration.attempts is None else str(declaration.attempts),
         subscription.dead_letter or "none: discarded",
     )
+
+
+def _transaction(plan: TransactionPlan) -> str:
+    if plan.database is None:
+        return "no"
+    if plan.settles:  # in the broker that the table's title names
+        return "yes"
+    return f"{plan.database}, {plan.deduplication or 'no inbox'}"

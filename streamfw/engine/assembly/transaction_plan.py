@@ -62,7 +62,8 @@ def plan_transaction(
     """Return the plan for a subscriber, without I/O. `capabilities` are those of its source.
 
     "Own" is the broker that the subscriber reads from. A source *can settle* in a transaction if it is a queue or table
-    of a database, or a topic of Kafka. RabbitMQ, Redis, NATS, the WAL and `Shared` cannot. The first match applies:
+    of a database, or a topic of Kafka. RabbitMQ, Redis, NATS, memory, the WAL and `Shared` cannot. In a
+    `TestApp`, memory can if the test supplies the transaction. The first match applies:
 
         transactional=   situation                                    database   settles   deduplication
         --------------   ------------------------------------------   --------   -------   -------------
@@ -70,19 +71,21 @@ def plan_transaction(
         True             no store, and the source cannot settle       (the build fails)
         True             no store                                     own        yes       stamps
         True             the source cannot settle                     store      no        inbox
-        True             own is the store, or a database that is
-                         not "default", or the source is a QueueTable own        yes       stamps
-        True             any other source, such as Kafka              store      no        inbox
+        True             own is the store                             own        yes       stamps
+        True             own is a database, and is not "default"      own        yes       stamps
+        True             the source is a QueueTable                   own        yes       stamps
+        True             Kafka, or a database's queue on "default"    store      no        inbox
         own's name       the source can settle                        own        yes       stamps
-        any name         also the name of the store                   that one   no        none
+        any name         always, even for the store's name            that one   no        none
 
     - An `Inbox` of that database in the middleware turns "stamps" and "none" into "inbox", unless its mode is "done" or
       "claim". Other inboxes skip duplicates too, but write their marks after the commit.
     - Kafka's own transaction covers only offsets and publishes to Kafka, and has no stamps.
     - If the store and "default" are one database, and the code never names the store, then `store` is "default".
+    - A `Switch` without the option counts as True if a case takes a session or a connection. A broadcast has none.
     - The handler in ``on_dead_letter=`` gets the database of its subscriber and an inbox, and never settles.
 
-    The `setting` overrides the option. But ``true`` beside a name in the code chooses these rows:
+    The `setting` overrides the option, so ``false`` gives the first row. But ``true`` beside a name chooses these:
 
         name in the code   rows          warning
         ----------------   -----------   -------
@@ -170,7 +173,8 @@ def _commits(d: Declaration, can_chain: bool) -> Literal["separate", "shared", "
 
 def _override_warning(d: Declaration, database: str, has_inbox: bool) -> str:
     place = f"the store {database!r}, with an inbox" if has_inbox else f"{database!r}, the broker of its messages"
+    same = True if has_inbox else database
     return (
         f"{d.where}: transactional = true in the configuration overrides transactional={d.transactional!r} in the "
-        f"code, so the handler writes in {place}: remove one of the two"
+        f"code, so the handler writes in {place}: to keep that, write transactional={same!r} in the code"
     )

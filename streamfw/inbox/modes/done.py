@@ -19,7 +19,7 @@ __all__ = ["DoneMode"]
 
 
 class DoneMode(Mode):
-    """See the module."""
+    """Uses the store outside of any transaction of the handler."""
 
     guarantee = "a handled message is not handled again, unless the process dies before its mark"
 

@@ -40,7 +40,11 @@ __all__ = ["TransactionalMode"]
 
 
 class TransactionalMode(Mode):
-    """The methods are in the order in which a message meets them."""
+    """The methods are in the order in which a message meets them.
+
+    A transaction's `Steps` run after its end. They also stand for it as the holder of a lock, which `open_verdict`
+    returns. The `follower` matters only in a fan-out, where every process reads every message.
+    """
 
     guarantee = "effects in that database happen once"
     marks_first = True

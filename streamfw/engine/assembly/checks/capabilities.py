@@ -12,9 +12,7 @@ from streamfw.broker import Broker, Capabilities
 from streamfw.brokerkit.own_tables.options import QueueTable, needs_column
 from streamfw.brokerkit.store.naming import SET_STORE
 from streamfw.contracts.store.transactions import Transactions
-from streamfw.engine.assembly.transaction_plan import (
-    TransactionPlan,
-)
+from streamfw.engine.assembly.transaction_plan import TransactionPlan
 from streamfw.outcome import Retry
 from streamfw.vocabulary.declaration import Declaration
 

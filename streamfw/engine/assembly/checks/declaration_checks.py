@@ -11,9 +11,7 @@ from streamfw.brokerkit.option_errors import near
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.codec import Codec
 from streamfw.contracts.limits import Limit, limits_of
-from streamfw.engine.assembly.transaction_plan import (
-    requested_database,
-)
+from streamfw.engine.assembly.transaction_plan import requested_database
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.outcome import Backoff, DeadLetter, Drop, Outcome
 from streamfw.util.advice import as_seconds

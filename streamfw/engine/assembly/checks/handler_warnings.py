@@ -12,9 +12,7 @@ import msgspec
 
 from streamfw.contracts.broadcasts import is_broadcast
 from streamfw.engine.assembly.compiled import Compiled
-from streamfw.engine.assembly.transaction_plan import (
-    TransactionPlan,
-)
+from streamfw.engine.assembly.transaction_plan import TransactionPlan
 from streamfw.errors import DecodeError, MessageError
 from streamfw.outcome import Ack, DeadLetter, Drop, Reject
 from streamfw.outcome.deciding import is_catch_all

@@ -14,9 +14,7 @@ from streamfw.contracts.store.jobs import JobStore
 from streamfw.engine.assembly.compiled import Compiled
 from streamfw.engine.assembly.parameters.unit_types import class_of
 from streamfw.engine.assembly.selection import short_name
-from streamfw.engine.assembly.transaction_plan import (
-    TransactionPlan,
-)
+from streamfw.engine.assembly.transaction_plan import TransactionPlan
 from streamfw.engine.publishing.forwarding import EndDiscarded
 from streamfw.engine.publishing.path import PublishPath
 from streamfw.features.scheduling.schedule import Schedule

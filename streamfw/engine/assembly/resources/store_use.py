@@ -16,10 +16,7 @@ from streamfw.contracts.store.simulated import SimulatedDatabase
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.store.transactions import Transactions
 from streamfw.contracts.unique import UniqueMessages
-from streamfw.engine.assembly.transaction_plan import (
-    has_own_data,
-    requested_database,
-)
+from streamfw.engine.assembly.transaction_plan import has_own_data, requested_database
 from streamfw.features.scheduling.schedule import Schedule
 from streamfw.inbox import Inbox
 from streamfw.jobs import Jobs

@@ -18,9 +18,7 @@ from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.store.transactions import Transactions, UnitOfWork
 from streamfw.engine.assembly.compiled import Compiled
 from streamfw.engine.assembly.parameters.unit_types import needs_transaction, session_base, sessions_of
-from streamfw.engine.assembly.transaction_plan import (
-    TransactionPlan,
-)
+from streamfw.engine.assembly.transaction_plan import TransactionPlan
 from streamfw.engine.runtime.calling.transaction import InTransaction
 from streamfw.engine.runtime.state.plan import Sharing
 from streamfw.errors import NeedsTestApp

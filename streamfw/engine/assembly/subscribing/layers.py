@@ -14,9 +14,7 @@ from streamfw.engine.assembly.compiled import Compiled, Handler
 from streamfw.engine.assembly.placement import actual_place
 from streamfw.engine.assembly.resources.components import handler_layers, telling
 from streamfw.engine.assembly.resources.transactions import TransactionUse
-from streamfw.engine.assembly.transaction_plan import (
-    TransactionPlan,
-)
+from streamfw.engine.assembly.transaction_plan import TransactionPlan
 from streamfw.engine.publishing.path import PublishPath
 from streamfw.engine.runtime.calling.repeats import undoing_failed_calls
 from streamfw.engine.runtime.calling.second_look import looking, refusable

@@ -28,11 +28,7 @@ from streamfw.engine.assembly.resources.components import each_inbox_once
 from streamfw.engine.assembly.resources.job_use import is_finished
 from streamfw.engine.assembly.resources.services import Services
 from streamfw.engine.assembly.selection import Selection, short_name
-from streamfw.engine.assembly.transaction_plan import (
-    TransactionPlan,
-    plan_transaction,
-    requested_database,
-)
+from streamfw.engine.assembly.transaction_plan import TransactionPlan, plan_transaction, requested_database
 from streamfw.features.limits.crew import Crew
 from streamfw.features.limits.keepers import LimitUse, shared_limits
 from streamfw.features.limits.limiter import Limiter

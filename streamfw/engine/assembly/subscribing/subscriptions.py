@@ -5,10 +5,7 @@ from __future__ import annotations
 from streamfw.broker import Subscription
 from streamfw.contracts.store_backed import StoreBackedSource
 from streamfw.engine.assembly.resources.services import Services
-from streamfw.engine.assembly.transaction_plan import (
-    NO_TRANSACTION,
-    TransactionPlan,
-)
+from streamfw.engine.assembly.transaction_plan import NO_TRANSACTION, TransactionPlan
 from streamfw.features.limits.limiter import Limiter
 from streamfw.vocabulary.declaration import Declaration
 

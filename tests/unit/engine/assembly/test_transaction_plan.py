@@ -1,6 +1,7 @@
 """The tables of `plan_transaction`, through the build of an app."""
 
 import sqlite3
+from ast import literal_eval
 from contextlib import closing
 
 import pytest
@@ -81,6 +82,10 @@ def test_the_setting_beside_the_option(option, setting, setup, expected, warns, 
     built = build(transactional=option, **setup)
     assert row_of(built) == expected
     assert [f"overrides transactional={option!r}" in text for text in built.warnings] == [True] * warns
+    for text in built.warnings:
+        advised = build(transactional=literal_eval(text.rpartition("=")[2].split()[0]), **setup)
+        assert advised.warnings == []
+        assert setup == {"default": "db"} or row_of(advised) == expected  # one database under two names
 
 
 @pytest.mark.parametrize(
@@ -97,7 +102,9 @@ def test_the_commits(options, expected):
     assert built.subscribers[0].transaction.commits == expected
 
 
-@pytest.mark.parametrize(("option", "inboxes", "lacks_inbox"), [(True, 0, False), ("db", 0, True), ("db", 1, False)])
+@pytest.mark.parametrize(
+    ("option", "inboxes", "lacks_inbox"), [(True, 0, False), ("db", 0, True), ("default", 0, True), ("db", 1, False)]
+)
 def test_check_says_that_a_named_database_gets_no_inbox(option, inboxes, lacks_inbox):
     built = build(transactional=option, middleware=[Inbox()] * inboxes)
     shown = notable_guarantees(built.subscribers[0], built.brokers["default"], built.store)
