@@ -91,8 +91,9 @@ django: .venv/.test $(NEEDS_postgres) $(NEEDS_mysql) $(NEEDS_redis)
 	$(NEWEST) $(PYTEST) $(TEST_ALL) -k django $(WITH_DJANGO) $(NO_BROWSER) $(ARGS)
 	@echo "passed on $$($(NEWEST) --version) with Django $$($(NEWEST) -m django --version)"
 
-# The core and SQLite on that Python. Then a slice of the tests on conda-forge's servers, and on a current NATS.
+# Django's matrix, the core and SQLite on that Python. Then a slice of the tests on conda-forge's servers, and on a current NATS.
 newest: django
+	$(NEWEST) $(PYTEST) --command=matrix -k django $(WITH_DJANGO) $(NO_BROWSER) $(ARGS)
 	$(NEWEST) $(PYTEST) $(TEST_ALL) --broker=core tests/unit tests/conformance/test_memory.py $(NOT_ELSEWHERE) --ignore tests/unit/benchmarks $(ARGS)
 	$(NEWEST) $(PYTEST) --broker=core tests/sqlite tests/own_tables tests/conformance/test_sqlite.py tests/faults/test_sqlite_faults.py $(ARGS)
 	scripts/newest-servers $(ARGS)

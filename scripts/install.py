@@ -81,6 +81,8 @@ def main() -> None:
         arguments += ["--upgrade", "--upgrade-strategy=eager"]
 
     result = run_pip(arguments, pins)
+    if result.returncode != 0:
+        result = run_pip(arguments, pins)  # a passing fault of the network must not lift a pin
     while result.returncode != 0:
         if not pins:
             sys.exit(result.stdout)
