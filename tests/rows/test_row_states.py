@@ -120,6 +120,14 @@ async def test_status_and_peek_tell_the_states_apart(queue):
         assert status.waiting in (len(DUE), len(DUE) + 1)
 
 
+@pytest.mark.parametrize("queue", [case for case in CASES if "standard-lease" in case], indirect=True)
+async def test_the_row_of_a_killed_process_counts_as_crashed_and_not_as_claimed(queue):
+    assert states_of(await queue.connection.claimed(queue.subscription, 100)) == {"claimed"}
+    await queue.rows.db.sql(f"update {queue.rows.table} set recovered = 1")
+    (status,) = [one for one in await queue.connection.queues() if one.name == "q"]
+    assert (status.crashed, status.crashes) == ("killed", 2)
+
+
 @in_each_table
 async def test_a_purge_spares_only_the_claimed_row(queue):
     assert await queue.remove() == (FREE, 1)

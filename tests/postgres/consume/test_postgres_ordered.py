@@ -247,7 +247,8 @@ async def _backlog(on: Kit, count: int) -> None:
     await _publish(on, b"a1", b"b1", b"c1")
 
 
-async def test_others_do_not_wait_behind_a_long_backlog_of_one_key(on: Kit) -> None:
+async def test_others_do_not_wait_behind_a_long_backlog_of_one_key(on: Kit, monkeypatch) -> None:
+    monkeypatch.setattr("streamfw_postgres.consume.keyed_claims._OTHERS_FIRST", 600.0)
     source = await _ordered(on)
     await _backlog(on, 1000)
     hot = await fetch(source)
@@ -261,7 +262,7 @@ async def test_others_do_not_wait_behind_a_long_backlog_of_one_key(on: Kit) -> N
     await asyncio.sleep(0.2)
     assert not waiting.done(), "30 are left of the hot key"
     assert await ack(source, hot[70:]) == ()
-    assert [int(body) for body in bodies(await asyncio.wait_for(waiting, PATIENCE))] == list(range(101, 201))
+    assert [int(body) for body in bodies(await asyncio.wait_for(waiting, BEFORE_TIMERS))] == list(range(101, 201))
 
 
 async def test_a_key_that_is_not_hot_any_more_is_not_overtaken(on: Kit) -> None:
@@ -282,7 +283,7 @@ async def test_a_key_that_is_not_hot_any_more_is_not_overtaken(on: Kit) -> None:
         "insert into streamfw.message (consumer, key, message_id, body) values (1, 'hot0', 'last', '999')"
     )
     assert await ack(source, [d for d in got if d.key == "hot0"]) == ()
-    again = [int(d.body) for d in await asyncio.wait_for(fetch(source, 30), PATIENCE) if d.key == "hot0"]
+    again = [int(d.body) for d in await asyncio.wait_for(fetch(source, 30), BEFORE_TIMERS) if d.key == "hot0"]
     assert again == list(range(122, 122 + 2 * len(again), 2))
 
 
@@ -293,16 +294,16 @@ async def test_what_comes_back_behind_a_hot_key_is_found(on: Kit) -> None:
     others = await fetch(source)
     assert bodies(others) == [b"a1", b"b1", b"c1"]
     assert not await settle(source, (others[1], RELEASE))
-    assert bodies(await asyncio.wait_for(fetch(source), PATIENCE)) == [b"b1"]
+    assert bodies(await asyncio.wait_for(fetch(source), BEFORE_TIMERS)) == [b"b1"]
     # A row that committed late, before everything that was taken since.
     await on.sql.execute(
         "insert into streamfw.message (id, consumer, key, message_id, body) overriding system value "
         "values (-5, 1, 'late', 'late', 'late')"
     )
-    assert bodies(await asyncio.wait_for(fetch(source), PATIENCE)) == [b"late"]
+    assert bodies(await asyncio.wait_for(fetch(source), BEFORE_TIMERS)) == [b"late"]
     await _publish(on, b"e1")
     source._range_starts.clear()  # as when the source gets more shards
-    assert bodies(await asyncio.wait_for(fetch(source), PATIENCE)) == [b"e1"]
+    assert bodies(await asyncio.wait_for(fetch(source), BEFORE_TIMERS)) == [b"e1"]
     assert await ack(source, hot) == ()
 
 
