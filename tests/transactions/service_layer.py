@@ -109,6 +109,7 @@ class Service:
         event.listen(Tracked, "after_commit", self._tell)
 
     def _collect(self, session, _):
+        session.info["flushes"] = session.info.get("flushes", 0) + 1
         for account in sorted([*session.new, *session.dirty], key=lambda account: account.id):
             n = account.id // 100
             session.info.setdefault("events", []).append((n, self.calls[n], account.id, account.balance))
@@ -182,6 +183,8 @@ class Service:
             session.rollback()
         elif verb == "add":
             account = Account(id=row, balance=0)
+            if row % 2:
+                account = session.merge(account)
             self._kept.append(account)
             session.add(account)
         elif verb == "delete":

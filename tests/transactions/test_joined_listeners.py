@@ -168,3 +168,18 @@ async def test_messages_that_share_a_commit_and_a_session_tell_each_event_once(s
         event.listen(session.sync_session, "after_commit", lambda session: told.extend(session.info.pop("sold", [])))
         await sales(site, maker, handler, range(8), workers=1, commit=SharedCommit(4, 600), **ONCE)
     assert told == list(range(8))
+
+
+@on("sqlite")
+async def test_a_new_dict_with_the_same_keys_replaces_no_events(site, blocking_maker):
+    def handler(n: int):
+        with blocking_maker() as session:
+            for number in range(3):
+                session.info["changes"] = {"added": [number]}
+                session.add(Sale(id=number))
+                session.commit()
+                session.info["changes"]["added"].append("never committed")
+
+    told = []
+    event.listen(blocking_maker, "after_commit", lambda session: told.extend(session.info.pop("changes")["added"]))
+    assert await sales(site, blocking_maker, handler) == told == [0, 1, 2]

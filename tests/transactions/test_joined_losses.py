@@ -10,7 +10,7 @@ from contextvars import copy_context
 import psycopg
 import pytest
 from dishka import Provider, Scope, make_async_container, provide
-from sqlalchemy import event, select, text
+from sqlalchemy import PoolProxiedConnection, event, select, text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
@@ -109,7 +109,9 @@ async def test_a_retry_does_not_trust_an_undone_commit(site, blocking_maker, pla
     def pay(n: int):
         if reads[read]().balance == 100:
             account.balance = 0
-        session.commit()
+            session.commit()
+        if place == "def":
+            account.balance = 0  # an unflushed change that the failed attempt leaves behind
 
     async def in_thread(n: int):
         await asyncio.to_thread(pay, n)
@@ -119,21 +121,60 @@ async def test_a_retry_does_not_trust_an_undone_commit(site, blocking_maker, pla
 
 
 @on("sqlite")
-async def test_the_expiry_keeps_what_the_retry_has_already_changed(site, blocking_maker):
+@pytest.mark.parametrize("reads", [False, True])
+async def test_the_expiry_keeps_what_the_retry_has_already_changed(site, blocking_maker, reads):
     session = blocking_maker(expire_on_commit=False)
     kept = session.scalars(select(Account).order_by(Account.id)).all()
     session.commit()
 
-    def pay(attempt):
-        kept[0].balance = attempt
-        session.get(Account, 2).balance -= 1
+    def pay():
+        kept[0].balance = 2
+        if reads:
+            session.get(Account, 2).balance -= 1
         session.commit()
 
-    async def handler(n: int, message: Message):
-        await asyncio.to_thread(pay, message.attempt)
+    async def handler(n: int):
+        await asyncio.to_thread(pay)
 
     await sales(site, blocking_maker, handler)
-    assert balances(site) == {1: 2, 2: 99}
+    assert balances(site) == {1: 2, 2: 99 if reads else 100}
+
+
+@on("sqlite")
+async def test_an_async_retry_can_read_what_it_has_kept(site, maker):
+    kept = {}
+    seen = []
+
+    async def handler(n: int):
+        if not kept:
+            kept["settings"] = await session.get(Account, 2)
+        seen.append(kept["settings"].balance)
+        kept["account"] = await session.get(Account, 1)
+        seen.extend(account.balance for account in kept.values())
+        await session.execute(text("update account set balance = 0 where id = 1"))
+        await session.refresh(kept["account"])
+        await session.commit()
+
+    async with maker(expire_on_commit=False) as session:
+        await sales(site, maker, handler)
+    assert seen == [100] * 6
+
+
+@on("sqlite")
+@pytest.mark.parametrize("way", ["add", "merge"])
+async def test_a_retry_inserts_its_object_again(site, blocking_maker, way):
+    session = blocking_maker(expire_on_commit=False)
+    kept = [Account(id=3, balance=7)]
+
+    def insert():
+        kept.append(getattr(session, way)(kept[0]))
+        session.commit()
+
+    async def handler(n: int):
+        await asyncio.to_thread(insert)
+
+    await sales(site, blocking_maker, handler)
+    assert balances(site)[3] == 7
 
 
 @on("postgres")
@@ -233,6 +274,7 @@ async def test_a_plugin_may_compare_the_connections_of_all_handlers(site, maker)
             await session.execute(INSERT, {"n": n + 10})
             own = (await session.connection()).sync_connection
             connections.append(own)
+            assert isinstance(own.connection, PoolProxiedConnection)
             await both.wait()
             assert [other for other in connections if other.connection is own.connection] == [own]
         await sell(maker, n)

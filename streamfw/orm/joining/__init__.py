@@ -10,6 +10,6 @@ Theory of operation
     - `ledger`: gives the transactions of guests their meaning, with savepoints.
     - `turns`: keeps the guests of concurrent tasks from overlapping.
     - `listeners`: delays ``after_commit`` until the real commit.
-    - `stale`: expires the objects of sessions that outlive a rollback.
+    - `stale`: corrects the objects of sessions that outlive a rollback.
     - `named_locks`: notices locks that do not end with the transaction.
 """

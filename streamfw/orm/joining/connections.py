@@ -18,6 +18,7 @@ from streamfw.brokerkit.private.sqlalchemy import (
     autobegin,
     commits_each_statement,
     connect_through_engine,
+    has_connection,
     has_unread_rows,
 )
 from streamfw.brokerkit.store.conflicts import is_conflict
@@ -86,9 +87,14 @@ class Host(LentConnection):
 class _WatchedConnection:
     """Stands for a pooled connection, and calls `on_use` when a program reaches for the driver behind it."""
 
+    __class__ = PoolProxiedConnection  # type: ignore[assignment]  # for `isinstance`
+    _on_use: Callable[[], None]
+
     def __init__(self, pooled: PoolProxiedConnection, on_use: Callable[[], None]) -> None:
-        self._pooled = pooled
-        self._on_use = on_use
+        vars(self).update(_pooled=pooled, _on_use=on_use)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self._pooled, name, value)
 
     def __getattr__(self, name: str) -> object:
         if name not in ("info", "record_info", "is_valid", "is_detached"):
@@ -127,7 +133,7 @@ class Guest(SharedConnection):
         """Note a session that uses it. A plugin may bind a further one to the connection of the first."""
         if self.session is None or not self.session.in_transaction():
             self.session = session
-        self._scope.note_session(session)
+        self._scope.use_of(session)
 
     def check_options(self, options: Mapping[str, object]) -> None:
         """Refuse a stricter isolation than the transaction has."""
@@ -314,6 +320,7 @@ class Guest(SharedConnection):
     def _commit_impl(self) -> None:
         self._keep()
         if self.session is not None and not self.session.is_active:  # the session commits, not just its connection
+            self._scope.use_of(self.session).note_commit(self.session)
             self._scope.tell_listeners_later(self.session)
 
     def _rollback_impl(self) -> None:
@@ -485,6 +492,5 @@ def _delay_listeners_of_empty_commit(session: Session) -> None:
     scope = current_scope()
     if scope is None or not scope.listeners.are_waiting(session) or scope.is_left_behind():
         return
-    has_guest = any(guest.session is session for guest in list(scope.guests))
-    if not has_guest and not _has_unflushed(session) and not session.in_nested_transaction():
+    if not has_connection(session) and not _has_unflushed(session) and not session.in_nested_transaction():
         scope.tell_listeners_later(session)

@@ -6,11 +6,11 @@ programs collect their events. So both are restored for the listeners.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from copy import copy
 from functools import partial
 from inspect import getclosurevars, isfunction
-from typing import Final, TypeAlias
+from typing import Final, NamedTuple, TypeAlias
 
 from sqlalchemy import inspect
 from sqlalchemy.orm import Session
@@ -33,12 +33,20 @@ _DELAYED: Final = (
 )
 
 
+class _Entry(NamedTuple):
+    """A value of ``session.info`` at the last commit, and the saved info that has its copy."""
+
+    original: object
+    saved_in: Info
+
+
 class LateListeners:
     """The delayed listeners of one transaction's sessions. `delay`: see ``delay_listeners`` of `Sessions`."""
 
     def __init__(self, delay: bool | None) -> None:
         self._delay = delay
         self._infos: dict[Session, Info] = {}
+        self._entries: dict[Session, dict[object, _Entry]] = {}
         self._loaded: Loaded = {}
 
     def are_waiting(self, session: Session) -> bool:
@@ -55,16 +63,56 @@ class LateListeners:
         if self._delay is None:
             for listener in listeners:
                 warn_once(_full_name(listener), _DELAYED)
-        info = self._infos.get(session)
-        if info is None or not _is_continued(info, session.info):
-            info = self._infos[session] = {}
-        # Commits share one copy while it only grows. Otherwise a listener would find the earlier events twice.
-        for name, value in session.info.items():
-            info[name] = copy(value) if isinstance(value, _COLLECTIONS) else value
         for instance in session:
             _, values = self._loaded.setdefault(id(instance), (instance, {}))
             values.update(instance_dict(instance))
-        return partial(_tell, session, listeners, info, self._loaded, blocking)
+        return partial(self._tell, session, listeners, self._save_info(session), blocking)
+
+    def forget(self, session: Session) -> None:
+        """Note that the last commit of `session` is undone. Nothing will restore the info that it has saved."""
+        self._infos.pop(session, None)
+        self._entries.pop(session, None)
+
+    def _save_info(self, session: Session) -> Info:
+        """Commits share a collection's copy while it only grows. Otherwise a listener would find its events twice."""
+        earlier = self._entries.get(session, {})
+        continued = {name for name, entry in earlier.items() if _is_continued(name, entry, session.info.get(name))}
+        if session not in self._infos or len(continued) < len(earlier):
+            self._infos[session] = {}
+        info = self._infos[session]
+
+        entries = self._entries[session] = {}
+        for name, value in session.info.items():
+            is_collection = isinstance(value, _COLLECTIONS)
+            is_same_collection = is_collection and name in continued and value is earlier[name].original
+            saved_in = earlier[name].saved_in if is_same_collection else info
+            saved_in[name] = _snapshot(value)
+            entries[name] = _Entry(value, saved_in)
+        return info
+
+    def _tell(self, session: Session, listeners: list[Listener], info: Info, blocking: bool) -> None:
+        self._restore_objects()
+        for name, entry in self._entries.pop(session, {}).items():
+            if isinstance(entry.original, _COLLECTIONS):
+                session.info.pop(name, None)  # it returns with the commit that has saved it
+        session.info.update(info)
+        info.clear()
+
+        is_idle = not blocking and not session.in_transaction()  # a thread may serve its next message at any moment
+        try:
+            for listener in listeners:
+                listener(session)
+        finally:
+            if is_idle and (transaction := session.get_transaction()) is not None:
+                transaction.close()  # a listener has taken a connection, which would not join the next message
+
+    def _restore_objects(self) -> None:
+        while self._loaded:
+            _, (instance, values) = self._loaded.popitem()
+            state = inspect(instance, raiseerr=True)
+            if state.detached:  # any other object can load its attributes again
+                for name in state.unloaded & values.keys():
+                    state.dict[name] = values[name]  # `set_committed_value` fails for a write-only relationship
 
 
 def _full_name(listener: Listener) -> str:
@@ -77,30 +125,20 @@ def _full_name(listener: Listener) -> str:
     return name if code is None else f"{name} (line {code.co_firstlineno})"
 
 
-def _is_continued(earlier: Info, now: Mapping[object, object]) -> bool:
-    for name, value in earlier.items():
-        later = now.get(name)
-        if isinstance(value, _COLLECTIONS) and isinstance(later, _COLLECTIONS):
-            if not set(map(id, value)) <= set(map(id, later)):
-                return False
-        elif later is not value:
-            return False
-    return True
+def _is_continued(name: object, entry: _Entry, value: object) -> bool:
+    saved = entry.saved_in[name]
+    if not isinstance(saved, _COLLECTIONS) or not isinstance(value, _COLLECTIONS):
+        return value is saved
+    if isinstance(saved, dict) and isinstance(value, dict) and value is not entry.original:
+        return all(value.get(key) is item for key, item in saved.items())
+    return set(map(id, saved)) <= set(map(id, value))
 
 
-def _tell(session: Session, listeners: list[Listener], info: Info, loaded: Loaded, blocking: bool) -> None:
-    while loaded:
-        _, (instance, values) = loaded.popitem()
-        state = inspect(instance, raiseerr=True)
-        if state.detached:  # any other object can load its attributes again
-            for name in state.unloaded & values.keys():
-                state.dict[name] = values[name]  # `set_committed_value` fails for write-only and composite attributes
-    session.info.update(info)
-    info.clear()
-    is_idle = not blocking and not session.in_transaction()  # a thread may serve its next message at any moment
-    try:
-        for listener in listeners:
-            listener(session)
-    finally:
-        if is_idle and (transaction := session.get_transaction()) is not None:
-            transaction.close()  # a listener has loaded something, on a connection that would not join the next message
+def _snapshot(value: object) -> object:
+    """Copy a collection, and those that a dict has as its values."""
+    if not isinstance(value, _COLLECTIONS):
+        return value
+    copied = copy(value)
+    if isinstance(copied, dict):
+        copied.update({key: copy(item) for key, item in copied.items() if isinstance(item, _COLLECTIONS)})
+    return copied

@@ -22,7 +22,7 @@ from .connections import Guest, Host
 from .listeners import LateListeners
 from .named_locks import NamedLocks
 from .scope import Scope, current_scope, let_take_turns
-from .stale import expire_in_this_thread
+from .stale import correct_in_this_thread
 
 if TYPE_CHECKING:  # it needs greenlet
     from sqlalchemy.ext.asyncio import AsyncConnection
@@ -110,7 +110,7 @@ class JoiningLoan(SessionLoan):
 
 def _in_thread(scope: Scope, call: Callable[[], object]) -> object:
     """Call a `def` handler. Its thread, and so a scoped session, may serve another message before the scope ends."""
-    expire_in_this_thread()
+    correct_in_this_thread()
     since = scope.watch.uses
     failed = True
     try:

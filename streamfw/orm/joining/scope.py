@@ -29,7 +29,7 @@ from streamfw.vocabulary.middleware import Call
 from .ledger import Ledger
 from .listeners import LateListeners
 from .named_locks import NamedLocks
-from .stale import expire_if_stale, expire_in_this_thread, mark_stale, moment
+from .stale import SessionUse, correct_if_stale, mark_stale, moment
 from .turns import Mutex, Reservation
 
 __all__ = ["Scope", "current_scope", "let_take_turns"]
@@ -47,7 +47,6 @@ class Member(Protocol):
     """See `Guest`."""
 
     position: int
-    session: Session | None
 
     def dismiss(self, failed: bool) -> None: ...
 
@@ -60,13 +59,6 @@ class _Visit(NamedTuple):
     scope: Scope
     reservation: Reservation
     call: int
-
-
-class _Use(NamedTuple):
-    """Where and when a session has begun its latest transaction."""
-
-    thread: int
-    position: int
 
 
 _VISIT: Final[ContextVar[_Visit]] = ContextVar("streamfw_visit")
@@ -104,7 +96,7 @@ class Scope:
         self.listeners = listeners
         self.named_locks = named_locks
         self.began = moment()
-        self._sessions: WeakKeyDictionary[Session, _Use] = WeakKeyDictionary()
+        self._sessions: WeakKeyDictionary[Session, list[SessionUse]] = WeakKeyDictionary()
         self.root_reservation = Reservation(self.blocking)
         self._first_visit = _Visit(self, self.root_reservation, -1)
         self._undone_calls: list[range] = []
@@ -115,7 +107,6 @@ class Scope:
 
     async def run(self, call: Call, given: Message | MessageBatch) -> object:
         """Make the call. Raises `BrokerRefused` instead of a success whose writes are not what its sessions meant."""
-        expire_in_this_thread()
         token = _VISIT.set(self._first_visit)
         succeeded = False
         try:
@@ -153,15 +144,25 @@ class Scope:
             if guest.position >= since and (failed or not guest.has_written()):
                 guest.dismiss(failed)
 
-    def note_session(self, session: Session) -> None:
-        """Note that the calling thread uses a session in this transaction."""
-        self._sessions[session] = _Use(threading.get_ident(), self.watch.uses)
+    def use_of(self, session: Session) -> SessionUse:
+        """Return the record of what the running call does with a session. Middleware can undo a single call."""
+        uses = self._sessions.setdefault(session, [])
+        call = self._visit().call
+        if not uses or uses[-1].call != call:
+            uses.append(SessionUse(threading.get_ident() if self.blocking else None, call))
+        return uses[-1]
 
-    def _mark_sessions_stale(self, since: int = 0) -> None:
+    def _mark_sessions_stale(self, since: int = -1) -> None:
         for reference in self._sessions.keyrefs():  # a copy, because a thread may still add one
             session = reference()
-            if session is not None and session.identity_map and self._sessions[session].position > since:
-                mark_stale(session, self._sessions[session].thread, _before_read_of_stale)
+            if session is None:
+                continue
+            uses = self._sessions[session]
+            while uses and uses[-1].call >= since:
+                use = uses.pop()
+                self.listeners.forget(session)
+                if session.identity_map:
+                    mark_stale(session, use, _before_use_of_stale)
 
     def begin_call(self) -> Callable[[], Awaitable[None]]:
         """See `Loan._begin_call`."""
@@ -177,7 +178,6 @@ class Scope:
             await self._run(partial(self.dismiss, failed=True, since=position))
             self._mark_sessions_stale(since=position)
             self.began = moment()
-            expire_in_this_thread()
 
         return forget
 
@@ -307,11 +307,11 @@ class Scope:
         self.host.exec_driver_sql(sql)
 
 
-def _before_read_of_stale(session: Session) -> None:
+def _before_use_of_stale(session: Session) -> None:
     if (scope := current_scope()) is not None:
-        expire_if_stale(session, scope.began)
+        correct_if_stale(session, scope.began)
     elif not session.in_transaction():
-        expire_if_stale(session, moment())
+        correct_if_stale(session, moment())
 
 
 def let_take_turns(unit: UnitOfWork) -> None:

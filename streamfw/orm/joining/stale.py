@@ -1,61 +1,114 @@
-"""Expires the objects of a session that outlives a rolled-back attempt, such as a scoped session.
+"""Corrects the objects of a session that outlives a rolled-back attempt, such as a scoped session.
 
-The session believes in its commits, so the retry would trust objects that the database does not have. A session is not
-thread-safe, and its thread may serve another message by now. So the rollback only marks it. A call that begins later
-expires the objects itself: at its start if it runs in the session's thread, and otherwise at its first read.
+The session believes in its commits, so the retry would trust objects that the database does not have. The objects that
+it has flushed are treated as by ``rollback()``. Any other object may have been read after an undone write.
+
+- A blocking session is not thread-safe, and its thread may serve another message by now. So the rollback only marks
+  it. A call that begins later expires the objects: at its start if it runs in that thread, or else at its first use.
+- Async code cannot read an expired attribute. So the other objects keep their values until the first read of a later
+  call, which loads them again.
 """
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import count
-from typing import Final, NamedTuple
-from weakref import WeakKeyDictionary
+from typing import Final
+from weakref import WeakKeyDictionary, WeakSet
 
-from sqlalchemy.orm import Session
+from sqlalchemy.exc import InvalidRequestError
+from sqlalchemy.orm import InstanceState, Session
+from sqlalchemy.orm.attributes import flag_modified
 
-from streamfw.brokerkit.private.sqlalchemy import expire_unchanged, intercept_reads, stop_intercepting_reads
+from streamfw.brokerkit.private import sqlalchemy as private
 
-__all__ = ["expire_if_stale", "expire_in_this_thread", "mark_stale", "moment"]
+__all__ = ["SessionUse", "correct_if_stale", "correct_in_this_thread", "mark_stale", "moment"]
 
 moment: Final = count().__next__
 """Returns a number that puts calls and rollbacks in order."""
 
 
-class _Mark(NamedTuple):
-    thread: int
-    moment: int
+class SessionUse:
+    """What one call has committed through one session. `thread` is None for an async session."""
+
+    def __init__(self, thread: int | None, call: int) -> None:
+        self.thread = thread
+        self.call = call
+        self.inserted: WeakSet[InstanceState[object]] = WeakSet()
+        self.updated: WeakSet[InstanceState[object]] = WeakSet()
+        self.undone_at = 0
+
+    def note_commit(self, session: Session) -> None:
+        """Note the flushed objects of the transaction that is committing."""
+        inserted, updated = private.flushed_states(session)
+        self.inserted.update(inserted)
+        self.updated.update(updated)
+
+    def undo(self, session: Session, discards_changes: bool) -> None:
+        """Expunge the inserted objects, and expire the updated ones."""
+        for state in session.identity_map.all_states():
+            if state in self.inserted:
+                private.expunge_alone(session, state)
+            elif state in self.updated and (discards_changes or not state.modified):
+                private.expire_alone(session, state)
+        self.inserted.clear()
+        self.updated.clear()
 
 
-_marks: Final[WeakKeyDictionary[Session, _Mark]] = WeakKeyDictionary()
+_undone: Final[WeakKeyDictionary[Session, list[SessionUse]]] = WeakKeyDictionary()
 _lock: Final = threading.Lock()
 
 
-def mark_stale(session: Session, thread: int, before_read: Callable[[Session], None]) -> None:
-    """Note the rollback of what `thread` has done with the session. `before_read` must call `expire_if_stale`."""
+def mark_stale(session: Session, use: SessionUse, before_use: Callable[[Session], None]) -> None:
+    """Note the rollback of `use`. `before_use` must call `correct_if_stale`."""
+    if use.thread is None and not private.has_connection(session):
+        use.undo(session, discards_changes=True)
     with _lock:
-        _marks.setdefault(session, _Mark(thread, moment()))
-        intercept_reads(session, before_read)
+        use.undone_at = moment()
+        _undone.setdefault(session, []).append(use)
+        private.intercept(session, before_use, also_writes=use.thread is not None)
 
 
-def expire_if_stale(session: Session, call_began: int) -> None:
-    """Expire the objects, unless the call has begun before the rollback, and so may be working with them."""
-    with _lock:
-        mark = _marks.get(session)
-        if mark is None or call_began < mark.moment:
-            return
-        del _marks[session]
-        stop_intercepting_reads(session)
-    expire_unchanged(session)
-
-
-def expire_in_this_thread() -> None:
-    """Prepare a call, which may read an object that it has kept without asking the session."""
-    if not _marks:
+def correct_in_this_thread() -> None:
+    """Prepare the call of a `def` handler, which may read an object that it has kept without asking the session."""
+    if not _undone:
         return
     with _lock:
-        own = [session for session, mark in _marks.items() if mark.thread == threading.get_ident()]
+        own = [session for session, uses in _undone.items() if uses[-1].thread == threading.get_ident()]
     for session in own:
-        if not session.in_transaction():  # otherwise another task may be using it
-            expire_if_stale(session, moment())
+        if not private.has_connection(session):  # otherwise it has gone to another thread
+            correct_if_stale(session, moment(), discards_changes=True)
+
+
+def correct_if_stale(session: Session, call_began: int, discards_changes: bool = False) -> None:
+    """Correct the objects, unless the call has begun before the rollback, and so may be working with them."""
+    with _lock:
+        uses = _undone.get(session)
+        if uses is None or call_began < uses[0].undone_at:
+            return
+        del _undone[session]
+        private.stop_intercepting(session)
+    for use in uses:
+        use.undo(session, discards_changes)
+
+    states = session.identity_map.all_states()
+    loaded = [(state.object, state.unmodified - state.unloaded) for state in states]
+    for state in states:
+        _expire_unchanged(session, state)
+    for instance, names in loaded:
+        if names and uses[0].thread is None:
+            with suppress(InvalidRequestError), session.no_autoflush:  # its row may be gone
+                session.refresh(instance, names)
+
+
+def _expire_unchanged(session: Session, state: InstanceState[object]) -> None:
+    if not state.modified:
+        private.expire_alone(session, state)
+        return
+    unchanged = state.unmodified
+    for name in (state.dict.keys() - unchanged).intersection(state.mapper.column_attrs.keys()):
+        flag_modified(state.object, name)  # a flush would skip a value that equals the undone one
+    if unchanged:
+        session.expire(state.object, unchanged)
