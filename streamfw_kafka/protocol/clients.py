@@ -12,6 +12,7 @@ from aiokafka.client import AIOKafkaClient, ConnectionGroup
 from aiokafka.cluster import ClusterMetadata
 from aiokafka.errors import StaleMetadata
 
+from streamfw.brokerkit.trouble import Trouble
 from streamfw.errors import BrokerError
 from streamfw_kafka.errors import DRIVER_ERRORS, LoginFailed
 
@@ -25,7 +26,7 @@ __all__ = ["throttled", "use_links"]
 
 log = logging.getLogger("streamfw.kafka")
 
-_PAUSE: Final = 0.5  # seconds after a failed login, because aiokafka would try ten times per second
+_PAUSE: Final = 0.5  # seconds after a failed login or a wrong cluster, because aiokafka would try ten times per second
 
 
 def throttled(client: AIOKafkaClient) -> float:
@@ -52,6 +53,7 @@ class _Network:
         self._client = client
         self._nodes = nodes
         self._cluster_id: str | None = None
+        self._other_cluster = Trouble(log, "Kafka: finding the cluster")
         # By node, so that a silent node delays no other.
         self._connecting: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
 
@@ -69,13 +71,20 @@ class _Network:
         """
         request = MetadataRequest(list(topics) if topics else None, allow_auto_topic_creation=False)
         try:
-            metadata = await self._nodes.ask(request, "asking for topics")
+            metadata = await self._nodes.ask(request, "asking for topics", vary=True)
         except BrokerError as error:
             log.debug("%s", error)
             if self._nodes.connector.login_trouble:
                 await asyncio.sleep(_PAUSE)
             return False
-        if not metadata.brokers or self._is_other_cluster(metadata):
+        if not metadata.brokers:
+            return False
+        if self._is_other_cluster(metadata):
+            self._other_cluster.failed(
+                f"its URL now leads to cluster {metadata.cluster_id!r} instead of {self._cluster_id!r}. Subscribers "
+                "start again there in about a minute, from that cluster's committed offsets"
+            )
+            await asyncio.sleep(_PAUSE)
             return False
         self._nodes.heard(metadata)
         self._accept(cluster, metadata)
@@ -87,7 +96,11 @@ class _Network:
 
     def _is_other_cluster(self, metadata: Any) -> bool:
         """Return whether the URL now leads to another cluster, such as a mirror. This client's positions mean nothing
-        there, so it stays behind until its source replaces it."""
+        there, so it stays behind until its source replaces it.
+
+        A client cannot stay behind if the other cluster has a known address, because its links lead there anyway. Its
+        source then notices that the topics were recreated.
+        """
         known = {(node.host, node.port) for node in self._client.cluster.brokers()}
         named = {(host, port) for _, host, port, *_ in metadata.brokers}
         return metadata.cluster_id != self._cluster_id and known.isdisjoint(named)

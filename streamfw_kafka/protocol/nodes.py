@@ -154,11 +154,11 @@ class Nodes:
         self._connections[number, use] = connection
         return connection
 
-    async def _somebody(self, use: str) -> Link:
-        """Return a connection to any node: an open one, else the first that can be made, else one to a node that the
-        URL's servers name."""
+    async def _somebody(self, use: str, vary: bool = False) -> Link:
+        """Return a connection to any node: an open one (except with `vary`), else one to the first node that answers,
+        else one to a node that the URL's servers name."""
         known = [c for (_, each), c in self._connections.items() if each == use and c.connected()]
-        if known:
+        if known and not vary:
             return random.choice(known)
         return await self._first_of([*self._each_node(use), partial(self._named_by_url, use)])
 
@@ -209,15 +209,20 @@ class Nodes:
         """Send a request and return the response, within `request_timeout`. Raises one of `DRIVER_ERRORS`."""
         return await connection.send(request)
 
-    async def ask(self, request: Any, what: str, *, node: int | None = None, use: str = "asking") -> Any:
+    async def ask(
+        self, request: Any, what: str, *, node: int | None = None, use: str = "asking", vary: bool = False
+    ) -> Any:
         """Send a request to a node (None: to any) and return the response. Takes at most `connect_timeout` plus
         `request_timeout`.
+
+        With `vary`, a node with an open connection is not preferred. It may have lost its controller, and would then
+        name the former leaders for ever.
 
         Raises `BrokerError`.
         """
         try:
             async with asyncio.timeout(self.settings.connect_timeout + self.settings.request_timeout):
-                connection = await (self._somebody(use) if node is None else self.connection(node, use))
+                connection = await (self._somebody(use, vary) if node is None else self.connection(node, use))
                 return await self.sent(connection, request)
         except TimeoutError as error:
             raise self.late(what) from error

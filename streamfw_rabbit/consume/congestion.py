@@ -57,7 +57,7 @@ _REST: Final = 5.0  # seconds until the next attempt, if handlers have prevented
 _SPARED: Final = 8  # deliveries of the queue's limit that a larger prefetch leaves for restarts
 _PREFETCH: Final = "prefetch"
 _DISPLACED: Final = 5  # looks without an arrival before each question whether the consumer is displaced
-_CANNOT_LEAVE: Final = "a consumer with a higher priority waits for them, but they are near their delivery limit"
+_CANNOT_LEAVE: Final = "a consumer with a higher priority waits for them, but they may be near their delivery limit"
 
 
 class Congestion:

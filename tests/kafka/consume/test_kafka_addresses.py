@@ -99,7 +99,7 @@ async def started_client(kafka, opened, stack):
     return client
 
 
-async def test_a_client_does_not_take_its_positions_to_another_cluster(kafka, new_proxy, advertise):
+async def test_a_client_does_not_take_its_positions_to_another_cluster(kafka, new_proxy, advertise, caplog):
     former = await new_proxy()
     advertise(former)
     async with desk(kafka.url) as opened, AsyncExitStack() as stack:
@@ -107,6 +107,18 @@ async def test_a_client_does_not_take_its_positions_to_another_cluster(kafka, ne
         advertise(await new_proxy(), cluster_id="mirror")
         assert not await client.force_metadata_update()
         assert [node.port for node in client.cluster.brokers()] == [former.port]
+    assert "now leads to cluster 'mirror'" in caplog.text
+
+
+async def test_a_client_does_not_rely_on_the_metadata_of_one_node(kafka, new_proxy, advertise):
+    nodes = [await new_proxy() for _ in range(3)]
+    advertise(*nodes)
+    async with desk(kafka.url) as opened, AsyncExitStack() as stack:
+        client = await started_client(kafka, opened, stack)
+        client.add_topic(await filled(kafka, 1, 1))
+        for _ in range(60):
+            assert await client.force_metadata_update()
+    assert all(node.sent for node in nodes)
 
 
 @pytest.mark.parametrize("former_is", ["refusing", pytest.param("silent", marks=pytest.mark.long)])
