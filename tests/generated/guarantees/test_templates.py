@@ -154,28 +154,30 @@ async def test_leaving_a_log_repeats_no_message_that_has_passed_one_without_a_wo
     @app.subscriber(Template(cell.site.name + ".{tenant}"), workers=2, ordered_by="key", prefetch=10)
     async def ship(word: str) -> None:
         begun.append(word)
-        if word in ("other", "first", "passing"):
+        if word in ("first", "b", "c"):
             await gates[word].wait()
 
-    async with app.running(), app.subscribe(ship, tenant="other"):
-        await app.publish(f"{cell.site.name}.other", "other", key=0)
-        await eventually(lambda: begun)
+    async with app.running(), app.subscribe(ship, tenant="b"), app.subscribe(ship, tenant="c"):
         subscribed = await app.subscribe(ship, tenant="a")
         for word, key in (("first", 0), ("passed", 0), ("passing", 2)):  # Both keys are in one partition.
             await app.publish(f"{cell.site.name}.a", word, key=key)
+        await eventually(lambda: "passing" in begun)
+        await app.publish(f"{cell.site.name}.b", "b", key=0)
+        await eventually(lambda: "b" in begun)
+        await app.publish(f"{cell.site.name}.c", "c", key=0)
         await eventually(lambda: "workers of its template" in app.snapshot().subscribers[1].diagnosis.reason)
         gates["first"].set()
-        await eventually(lambda: "passing" in begun)
+        await eventually(lambda: "c" in begun)
         closing = asyncio.create_task(subscribed.close())
-        await eventually(lambda: app.build().subscribers[1].pump.state == "draining")
-        gates["passing"].set()
+        await eventually(lambda: app.build().subscribers[2].pump.state == "draining")
+        gates["b"].set()
         await closing
 
-        gates["other"].set()
+        gates["c"].set()
         await app.subscribe(ship, tenant="a")
         await app.publish(f"{cell.site.name}.a", "last", key=2)
         await eventually(lambda: "last" in begun)
-    assert begun == ["other", "first", "passing", "passed", "last"]
+    assert begun == ["first", "passing", "b", "c", "passed", "last"]
 
 
 @cells(f"memory-key {SERVERS}", among=PLAIN)
