@@ -40,7 +40,7 @@ class _Atomic(OpenTransaction[BaseDatabaseWrapper]):
     using = "current_transaction()"
     hooks: object
 
-    def is_open(self, connection: BaseDatabaseWrapper) -> bool:
+    def has_open_writes(self, connection: BaseDatabaseWrapper) -> bool:
         return connection.run_on_commit is self.hooks and not all(map(is_of_test_case, connection.atomic_blocks))
 
 

@@ -73,13 +73,9 @@ class OpenTransaction(ref[T]):
     using: ClassVar[str]
     task: ref[asyncio.Task[object]] | None = None
 
-    def is_open(self, transaction: T, /) -> bool:
-        """Return whether a rollback is still possible."""
+    def has_open_writes(self, transaction: T, /) -> bool:
+        """Return whether a rollback is still possible, and would undo something."""
         raise NotImplementedError
-
-    def has_written(self, transaction: T, /) -> bool:
-        """Return whether a rollback would undo something. Most transactions are only entered by a write."""
-        return True
 
     def enter(self) -> None:
         """Note that the calling code runs in it."""
@@ -111,20 +107,13 @@ def is_write(sql: str) -> bool:
 
 
 def _written_transaction() -> OpenTransaction[Any] | None:
-    """Return an open transaction around the caller, if one has written. A session stands for its connections."""
+    """Return an open transaction around the caller, if one has written."""
     slot = SLOT.get(None)
     listed = _OPEN.get() if slot is None else _OPEN.get() + _OF_WORKERS.get(slot.task, ())
-    session = None
-    written = None
     for entry in listed:
-        transaction = entry()
-        if transaction is None or not entry.is_open(transaction):
-            continue
-        if entry.using == "session":
-            session = entry
-        if entry.has_written(transaction):
-            written = entry
-    return written and (session or written)
+        if (transaction := entry()) is not None and entry.has_open_writes(transaction):
+            return entry
+    return None
 
 
 @contextmanager

@@ -6,6 +6,7 @@ SQLAlchemy then looks for the listeners of all the others too.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 from collections.abc import Callable
@@ -16,7 +17,13 @@ from sqlalchemy.engine.default import DefaultExecutionContext
 from sqlalchemy.orm import Session, SessionTransaction
 
 from streamfw.brokerkit.private.sqlalchemy import LentConnection, commits_each_statement
-from streamfw.brokerkit.private.sqlalchemy_events import ESCAPES, has_listeners, has_unflushed, wait_for_dispatch
+from streamfw.brokerkit.private.sqlalchemy_events import (
+    ESCAPES,
+    at_first_new_object,
+    has_listeners,
+    has_unflushed,
+    wait_for_dispatch,
+)
 from streamfw.contracts.store.transactions import UnitOfWork
 from streamfw.errors import BrokerRefused
 from streamfw.unit_of_work import CURRENT_UNIT, LEFT_TRANSACTION, surrounding_unit
@@ -44,13 +51,15 @@ def watch_engines() -> None:
         for name in _EXECUTING:
             _listen_if_unused(Dialect, name, _before_statement)
         _listen_if_unused(Session, "after_transaction_create", _session_begins)
-        _listen_if_unused(Session, "transient_to_pending", _session_adds)
+        _listen_if_unused(Session, "transient_to_pending", _session_adds, raw=True)
 
 
-def _listen_if_unused(owner: type[Session | Dialect], name: str, listener: Callable[..., None]) -> None:
+def _listen_if_unused(
+    owner: type[Session | Dialect], name: str, listener: Callable[..., None], **options: bool
+) -> None:
     if not has_listeners(owner, name):
         wait_for_dispatch()
-        event.listen(owner, name, listener)
+        event.listen(owner, name, listener, **options)
     elif not event.contains(owner, name, listener):
         logger.info("the program listens to SQLAlchemy's %s, so some effects outside a transaction go unnoticed", name)
 
@@ -68,26 +77,33 @@ class _OfSession(OpenTransaction[SessionTransaction]):
 
     using = "session"
 
-    def is_open(self, transaction: SessionTransaction) -> bool:
-        return transaction.is_active
+    def has_open_writes(self, transaction: SessionTransaction) -> bool:
+        return transaction.is_active and has_unflushed(transaction.session)
 
-    def has_written(self, transaction: SessionTransaction) -> bool:
-        return has_unflushed(transaction.session)
+
+class _OfNewSession(_OfSession):
+    """It was entered without changes. A task that inherits it may have been started before the first one."""
+
+    def has_open_writes(self, transaction: SessionTransaction) -> bool:
+        task = asyncio.current_task() if asyncio._get_running_loop() else None
+        is_inherited = self.task is not None and self.task() is not task
+        return not is_inherited and super().has_open_writes(transaction)
 
 
 class _OfConnection(OpenTransaction[RootTransaction]):
-    using = "connection"
+    using = "session or using=connection, whichever has written"
 
-    def is_open(self, transaction: RootTransaction) -> bool:
+    def has_open_writes(self, transaction: RootTransaction) -> bool:
         return transaction.is_active and not commits_each_statement(transaction.connection)
 
 
 def _session_begins(_: Session, transaction: SessionTransaction) -> None:
     if transaction.parent is None:
-        _OfSession(transaction).enter()
+        _OfNewSession(transaction).enter()
 
 
-def _session_adds(session: Session, _: object) -> None:
+@at_first_new_object
+def _session_adds(session: Session) -> None:
     """The session may have begun in a copy of the context, as in a dependency of FastAPI."""
     if (transaction := session.get_transaction()) is not None:
         _OfSession(transaction).enter()

@@ -18,7 +18,8 @@ WAITING_CALLER: Final[ContextVar[FrameType | None]] = ContextVar("streamfw_waiti
 """The frame of a thread that waits for this call in an event loop."""
 _ORMS: Final = {"sqlalchemy", "sqlmodel", "advanced_alchemy", "flask_sqlalchemy", "django", "django_tasks"}
 _BETWEEN: Final = {"asgiref", "anyio", "dishka", "fast_depends", "opentelemetry", "sentry_sdk", "wrapt", "uvloop"}
-_LIBRARIES: Final = frozenset({*_ORMS, *_BETWEEN, *sys.stdlib_module_names, "streamfw", ""})
+_DRIVERS: Final = {"aiosqlite", "asyncpg", "psycopg", "asyncmy", "aiomysql"}
+_LIBRARIES: Final = frozenset({*_ORMS, *_DRIVERS, *_BETWEEN, *sys.stdlib_module_names, "streamfw", ""})
 
 
 def user_place(task: asyncio.Task[object] | None = None) -> str | None:

@@ -39,6 +39,11 @@ def add():
         session.add(Sale())
 
 
+def add_many():
+    with new_session.begin() as session:
+        session.add_all(Sale() for _ in range(20))
+
+
 def get():
     with new_session() as session:
         session.get(Sale, 1)
@@ -127,7 +132,7 @@ def calls_of(work):
 
 
 def cost():
-    before = {work: calls_of(work) for work in (add, get, update, select)}
+    before = {work: calls_of(work) for work in (add_many, add, get, update, select)}
     first_publish()
     print(*(calls_of(work) / calls for work, calls in before.items()))
 

@@ -184,6 +184,9 @@ async def test_a_loop_may_commit_each_row_and_then_publish_its_id(site, caplog):
                 session.add(sale := Sale(id=n))
                 session.commit()
                 await app.publish("sold", sale.id)  # reading the id begins the next transaction
+            async with asyncio.TaskGroup() as tasks:
+                tasks.create_task(app.publish("sold", sale.id))
+                session.add(Sale(id=3))
     assert caplog.messages == []
 
 

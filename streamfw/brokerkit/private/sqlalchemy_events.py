@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Callable
 from typing import Final
 
 from sqlalchemy import Dialect
@@ -11,13 +12,13 @@ from sqlalchemy.orm import Session
 
 from streamfw.brokerkit.private import PrivateParts
 
-__all__ = ["ESCAPES", "has_listeners", "has_unflushed", "wait_for_dispatch"]
+__all__ = ["ESCAPES", "at_first_new_object", "has_listeners", "has_unflushed", "wait_for_dispatch"]
 
 ESCAPES: Final = PrivateParts(
     "SQLAlchemy",
     "2.1.10",
     "no warning tells of an effect outside of a transaction",
-    {"sqlalchemy.event.attr:_ClsLevelDispatch": "_clslevel", "sqlalchemy.orm:Session": "_is_clean"},
+    {"sqlalchemy.event.attr:_ClsLevelDispatch": "_clslevel", "sqlalchemy.orm:Session": "_is_clean _new"},
 )
 
 
@@ -42,3 +43,13 @@ def wait_for_dispatch() -> None:
 def has_unflushed(session: Session) -> bool:
     """Return whether objects are new, changed or deleted. The public collections would copy all of them."""
     return not session._is_clean()
+
+
+def at_first_new_object(step: Callable[[Session], None]) -> Callable[[Session, object], None]:
+    """Return a listener of ``transient_to_pending`` that calls `step` once per flush, and not for each object."""
+
+    def listener(session: Session, _: object) -> None:
+        if len(session._new) == 1:
+            step(session)
+
+    return listener

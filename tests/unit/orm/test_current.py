@@ -16,6 +16,8 @@ from streamfw.orm.escapes import note_effect, note_using
 from streamfw.unit_of_work import CURRENT_STEPS, CURRENT_UNIT
 from tests.transactions.sites import Base, Sale
 
+EITHER = "session or using=connection"
+
 
 def in_handler(unit, function, *arguments, committed=None):
     context = contextvars.Context()
@@ -86,13 +88,13 @@ def test_there_is_no_current_connection(facts, committed, said):
         ("begin publish commit add", None),
         ("read change publish", "session"),
         ("write commit publish", None),
-        ("write nest publish", "session"),
-        ("read_elsewhere write publish", "connection"),
-        ("begin connect execute publish", "session"),
+        ("write nest publish", EITHER),
+        ("read_elsewhere write publish", EITHER),
+        ("begin connect execute publish", EITHER),
         ("connect publish execute", None),
         ("connect execute end publish", None),
-        ("connect execute end execute publish", "connection"),
-        ("connect execute_many publish", "connection"),
+        ("connect execute end execute publish", EITHER),
+        ("connect execute_many publish", EITHER),
         ("connect autocommit execute publish", None),
     ],
 )
