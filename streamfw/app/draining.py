@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from streamfw.broker import Connection
 from streamfw.contracts.administration import Administration
-from streamfw.engine.assembly.built import BuiltSubscriber
+from streamfw.engine.assembly.built import Built, BuiltSubscriber
 from streamfw.engine.runtime.pump import GRACE, Pump
 from streamfw.engine.runtime.state.plan import Counters
 from streamfw.errors import StreamError
@@ -41,20 +41,28 @@ class _Backlog(NamedTuple):
 
 
 async def drain(
-    subscriber: BuiltSubscriber, connections: Mapping[str, Connection], deadline: float, leave_threads: bool = False
+    subscriber: BuiltSubscriber,
+    built: Built,
+    connections: Mapping[str, Connection],
+    deadline: float,
+    leave_threads: bool = False,
 ) -> None:
     """See `Pump.drain`."""
     pump = subscriber.pump
     failing = subscriber.letters_of
-    if failing is None or subscriber.paused or pump.state != "live":
-        await pump.drain(deadline, leave_threads)
+    if failing is not None and not subscriber.paused:
+        letters = _LastLetters(subscriber, failing, connections[subscriber.broker])
+        try:
+            await letters.handle(deadline)
+        finally:
+            await pump.drain(deadline, leave_threads)
+        await letters.warn_of_rest(deadline + GRACE)
         return
-    letters = _LastLetters(subscriber, failing, connections[subscriber.broker])
-    try:
-        await letters.handle(deadline)
-    finally:
-        await pump.drain(deadline, leave_threads)
-    await letters.warn_of_rest(deadline + GRACE)
+
+    await pump.drain(deadline, leave_threads)
+    if pump.counters.dead and not subscriber.paused:  # A paused letter handler has no drain in which it could warn.
+        for handler in [one for one in built.subscribers if one.letters_of is subscriber and one.paused]:
+            await _LastLetters(handler, subscriber, connections[subscriber.broker]).warn_of_rest(deadline)
 
 
 class _LastLetters:

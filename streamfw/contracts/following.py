@@ -14,6 +14,16 @@ from streamfw.message import Message
 __all__ = ["Followable"]
 
 
+class MayFanOut:
+    """Base of a source object whose options can give each message to several processes."""
+
+    __slots__ = ()
+
+    @property
+    def _is_fan_out(self) -> bool:
+        raise NotImplementedError
+
+
 class Followable(Contract):
     """For a source whose messages may all go to other processes too."""
 

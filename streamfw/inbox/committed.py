@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 from streamfw.broker import Subscription
+from streamfw.contracts.following import MayFanOut
 from streamfw.contracts.slot import untimed
 from streamfw.contracts.store.marks import MarkId, Marks
 from streamfw.errors import BrokerError
@@ -34,7 +35,7 @@ _Evidence: TypeAlias = tuple[str, str | None]
 
 def unless_marked(mode: Mode, failing: Subscription) -> Middleware:
     """Return middleware that skips a letter if this transactional inbox has marked its message."""
-    is_fan_out = getattr(failing.source, "_is_fan_out", False)
+    is_fan_out = isinstance(failing.source, MayFanOut) and failing.source._is_fan_out
 
     def evidence(letter: Delivery) -> _Evidence | None:
         try:
@@ -78,7 +79,7 @@ def _unless_committed(
         if proof not in found or exception in found:
             return await call_next(letter)
         text = "message %s of %s has committed, so its dead letter is listed without a call of on_dead_letter"
-        logger.info(text, one_line(letter.message_id), consumer)
+        logger.warning(text, one_line(letter.message_id), consumer)
         return None
 
     return skip_committed

@@ -194,6 +194,8 @@ ORIGIN_TIME: Final = "streamfw-origin-time"
 """In a letter that waits for ``on_dead_letter=``: the timestamp of a message with `Delivery.timed_id`."""
 LETTER_HANDLER_FAILED: Final = "on_dead_letter failed"
 """The beginning of the error of a letter for which that handler has given up."""
+FIRST_FAILURE: Final = ". The message had failed: "
+"""In such an error, it stands between the failure of that handler and that of the subscriber."""
 DEAD_LETTER_HEADERS: Final = frozenset(
     {ERROR, ERROR_TYPE, ERROR_PLACE, TRACEBACK, ORIGIN, ORIGIN_GROUP, ORIGIN_ATTEMPT, ORIGIN_PARTITION, ORIGIN_OFFSET}
 ) | {LETTER_TO, ORIGIN_TIME}
@@ -239,7 +241,7 @@ def dead_letter_headers(
         told = {name: original[name] for name in original if name in DEAD_LETTER_HEADERS and name != LETTER_TO}
         told.pop(ORIGIN_TIME, None)
         if reason:
-            told[ERROR] = f"{LETTER_HANDLER_FAILED}: {reason}. The message had failed: {told.get(ERROR, '')}"
+            told[ERROR] = f"{LETTER_HANDLER_FAILED}: {reason}{FIRST_FAILURE}{told.get(ERROR, '')}"
     if target:
         told[LETTER_TO] = target
     # An error's text may contain invalid text, such as a surrogate from a file name. That must not fail here.

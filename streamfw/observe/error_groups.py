@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-from streamfw.message import ERROR_PLACE, ERROR_TYPE, LETTER_HANDLER_FAILED, Message
+from streamfw.message import ERROR_PLACE, ERROR_TYPE, FIRST_FAILURE, LETTER_HANDLER_FAILED, Message
 
 from .messages import error_of, origin_of, text_of
 
@@ -45,7 +45,7 @@ def by_error(letters: Iterable[Message]) -> list[ErrorGroup]:
         if error_of(letter).startswith(f"{LETTER_HANDLER_FAILED}: "):  # both headers describe the first failure
             kind = LETTER_HANDLER_FAILED
             place = ""
-        pattern = "" if place else _VARYING.sub("…", error_of(letter)[:300])
+        pattern = "" if place else _VARYING.sub("…", _last_error(letter))
         found.setdefault((kind, place, pattern, origin_of(letter)), []).append(letter)
     groups = [
         ErrorGroup(digest(kind, place, pattern, origin), kind, place, _common_error(some), origin, some)
@@ -54,9 +54,13 @@ def by_error(letters: Iterable[Message]) -> list[ErrorGroup]:
     return sorted(groups, key=lambda one: -len(one.letters))
 
 
+def _last_error(letter: Message) -> str:
+    return error_of(letter).partition(FIRST_FAILURE)[0][:300]
+
+
 def _common_error(letters: Sequence[Message]) -> str:
     """Return their error with an ellipsis for each number in which they differ, or else the first few errors."""
-    errors = list(dict.fromkeys(error_of(letter)[:300] for letter in letters))
+    errors = list(dict.fromkeys(_last_error(letter) for letter in letters))
     if len({_VARYING.sub(lambda found: "0" if found[0][0].isalnum() else found[0], one) for one in errors}) > 1:
         return "\n".join(errors[:3]) + (f"\nand {len(errors) - 3:,} more" if errors[3:] else "")
     columns = zip(*map(_VARYING.findall, errors), strict=False)

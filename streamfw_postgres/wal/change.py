@@ -9,6 +9,7 @@ from typing import Final, cast
 import msgspec
 
 from streamfw.change import Operation
+from streamfw.contracts.following import MayFanOut
 
 __all__ = ["COPY_PREFIX", "MOST_SHARDS", "OPERATIONS", "LogSource", "Wal", "WalMessages"]
 
@@ -26,7 +27,7 @@ def _unquoted(name: str) -> str:
     return name[1:-1].replace('""', '"') if len(name) > 2 and name[0] == name[-1] == '"' else name
 
 
-class LogSource(msgspec.Struct, frozen=True, kw_only=True, repr_omit_defaults=True):
+class LogSource(msgspec.Struct, MayFanOut, frozen=True, kw_only=True, repr_omit_defaults=True):
     """What `Wal` and `WalMessages` have in common."""
 
     slot: str | None = None

@@ -16,7 +16,7 @@ from .test_templates import PLAIN, SERVERS
 REMAIN = "dead letters still wait"
 
 
-async def fail_during_the_drain(cell, refund, is_template, drain_timeout=PATIENCE):
+async def fail_during_the_drain(cell, refund, is_template, drain_timeout=PATIENCE, is_paused=False):
     """Return the number of listed letters."""
     form = FORMS[cell.form]
     brokers = form.brokers(cell.site, LONG)
@@ -32,6 +32,8 @@ async def fail_during_the_drain(cell, refund, is_template, drain_timeout=PATIENC
         raise DeadLetter("no such address")
 
     async with app.running(), app.subscribe(ship, tenant="acme") if is_template else nullcontext():
+        if is_paused:
+            await app.pause(refund)
         await app.publish(name, 1)
         await has_begun.wait()
     return len(await (await cell.client.connection().dead_letters(f"{name}.dead")).list())
@@ -56,6 +58,15 @@ async def test_a_refund_that_is_not_due_is_left_with_a_warning(cell, caplog):
         raise Retry(after=3600)
 
     assert await fail_during_the_drain(cell, refund, is_template=True, drain_timeout=3600) == 0
+    assert caplog.text.count(REMAIN) == 1
+
+
+@pytest.mark.parametrize("is_template", [True, False])
+@cells("memory-none", among=["memory-none"])
+async def test_a_paused_refund_is_left_with_a_warning(cell, is_template, caplog):
+    async def refund(order: int) -> None: ...
+
+    assert await fail_during_the_drain(cell, refund, is_template, is_paused=True) == 0
     assert caplog.text.count(REMAIN) == 1
 
 

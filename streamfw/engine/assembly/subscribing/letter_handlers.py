@@ -136,6 +136,7 @@ def skipping_committed(
     """Return the layers of a letter handler with a check of each mark that the `failing` transaction writes.
 
     A check stands just outside of its inbox, because middleware further out may prepare the message for the `key`.
+    An inbox that `_fits_letters` leaves out is checked too: it has marked only keys, and never the id of a row.
     """
     checked = list(layers)
     if failing.transaction.deduplication == "stamps":

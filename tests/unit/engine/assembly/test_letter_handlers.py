@@ -280,11 +280,14 @@ async def test_only_an_uncounted_retry_that_matches_first_is_inherited(rules, ou
 
 
 async def test_failed_refunds_are_grouped_apart():
+    async def fail(order: int) -> None:
+        raise ValueError(f"no address for {'ABCDE'[order]}")
+
     async def pay_back(order: int) -> None:
         if order > 2:
             raise DeadLetter(f"account {order} is closed")
 
-    async with TestApp(app := billing(on_dead_letter=pay_back), raise_errors=False) as tb:
+    async with TestApp(app := billing(handler=fail, on_dead_letter=pay_back), raise_errors=False) as tb:
         for order in range(5):
             await tb.publish("orders", order)
         await tb.settle()
