@@ -70,6 +70,7 @@ def generated(seed, n):
     chance = random.Random(f"{seed} {n}")
     new_rows = iter(range(n * 100 + 2, n * 100 + 100))
     provider = chance.choice(_PROVIDERS)
+    expires = chance.random() < 0.4
     parts = []
     for kind in [*chance.choices(["own", "scoped", "scoped"], k=chance.randint(0, 3)), "provided"]:
         verbs = chance.choices(_VERBS, k=chance.randint(1, 3))
@@ -79,9 +80,12 @@ def generated(seed, n):
             verbs += chance.choice([["commit"], ["commit"], []])
         elif provider == "block":
             verbs = [verb for verb in verbs if verb not in ("commit", "rollback", "duplicate")]
-        rows = [next(new_rows) if verb == "add" else n * 100 + chance.randrange(2) for verb in verbs]
+        accounts = [0, 1]
+        if not expires and kind != "provided":  # a lasting session would not notice the other one's changes
+            accounts = [0] if kind == "own" else [1]
+        rows = [next(new_rows) if verb == "add" else n * 100 + chance.choice(accounts) for verb in verbs]
         parts.append((kind, list(zip(verbs, rows, strict=True))))
-    return Program(parts, provider, chance.random() < 0.4, chance.choice([None, "handler", "middleware"]))
+    return Program(parts, provider, expires, chance.choice([None, "handler", "middleware"]))
 
 
 class Provided(NamedTuple):

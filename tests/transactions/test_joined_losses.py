@@ -161,6 +161,35 @@ async def test_an_async_retry_can_read_what_it_has_kept(site, maker):
 
 
 @on("sqlite")
+async def test_an_async_retry_can_read_the_key_of_what_it_has_changed(site, maker):
+    async def handler(n: int):
+        account.balance = account.id
+        await session.commit()
+
+    async with maker(expire_on_commit=False) as session:
+        account = await session.get(Account, 2)
+        await session.commit()
+        await sales(site, maker, handler)
+    assert balances(site)[2] == 2
+
+
+@on("sqlite")
+async def test_a_kept_row_stays_readable_when_the_retry_closes_its_session(site, blocking_maker):
+    session = blocking_maker(expire_on_commit=False)
+    settings = session.get(Account, 2)
+    session.commit()
+
+    def handler(n: int, message: Message):
+        session.get(Account, 1).balance -= 1
+        session.commit()
+        if message.attempt == 2:
+            session.close()
+
+    await sales(site, blocking_maker, handler, workers=1)
+    assert (balances(site)[1], settings.balance) == (99, 100)
+
+
+@on("sqlite")
 @pytest.mark.parametrize("way", ["add", "merge"])
 async def test_a_retry_inserts_its_object_again(site, blocking_maker, way):
     session = blocking_maker(expire_on_commit=False)

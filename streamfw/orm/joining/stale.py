@@ -1,12 +1,11 @@
 """Corrects the objects of a session that outlives a rolled-back attempt, such as a scoped session.
 
 The session believes in its commits, so the retry would trust objects that the database does not have. The objects that
-it has flushed are treated as by ``rollback()``. Any other object may have been read after an undone write.
+it has flushed are treated as by ``rollback()``. Any other object may have been read after an undone write. Those are
+loaded again when a later call first uses the session, because async code and detached objects cannot bear an expiry.
 
-- A blocking session is not thread-safe, and its thread may serve another message by now. So the rollback only marks
-  it. A call that begins later expires the objects: at its start if it runs in that thread, or else at its first use.
-- Async code cannot read an expired attribute. So the other objects keep their values until the first read of a later
-  call, which loads them again.
+A blocking session is not thread-safe, and its thread may serve another message by now. So the rollback only marks it.
+A later call undoes its flushes: at its start if it runs in that thread, or else at its first use of the session.
 """
 
 from __future__ import annotations
@@ -48,11 +47,13 @@ class SessionUse:
 
     def undo(self, session: Session, discards_changes: bool) -> None:
         """Expunge the inserted objects, and expire the updated ones."""
-        for state in session.identity_map.all_states():
+        for state in {*self.inserted, *self.updated}:
+            if state.session is not session or not state.persistent:
+                continue
             if state in self.inserted:
                 private.expunge_alone(session, state)
-            elif state in self.updated and (discards_changes or not state.modified):
-                private.expire_alone(session, state)
+            elif discards_changes or not state.modified:
+                _expire_all_but_key(session, state)
         self.inserted.clear()
         self.updated.clear()
 
@@ -76,13 +77,17 @@ def correct_in_this_thread() -> None:
     if not _undone:
         return
     with _lock:
-        own = [session for session, uses in _undone.items() if uses[-1].thread == threading.get_ident()]
-    for session in own:
-        if not private.has_connection(session):  # otherwise it has gone to another thread
-            correct_if_stale(session, moment(), discards_changes=True)
+        own = [(session, [*uses]) for session, uses in _undone.items() if uses[-1].thread == threading.get_ident()]
+    for session, uses in own:
+        if private.has_connection(session):  # it has gone to another thread
+            continue
+        for use in uses:
+            use.undo(session, discards_changes=True)
+        if session.expire_on_commit:
+            correct_if_stale(session, moment())
 
 
-def correct_if_stale(session: Session, call_began: int, discards_changes: bool = False) -> None:
+def correct_if_stale(session: Session, call_began: int) -> None:
     """Correct the objects, unless the call has begun before the rollback, and so may be working with them."""
     with _lock:
         uses = _undone.get(session)
@@ -91,21 +96,30 @@ def correct_if_stale(session: Session, call_began: int, discards_changes: bool =
         del _undone[session]
         private.stop_intercepting(session)
     for use in uses:
-        use.undo(session, discards_changes)
+        use.undo(session, discards_changes=False)
 
     states = session.identity_map.all_states()
-    loaded = [(state.object, state.unmodified - state.unloaded) for state in states]
+    loaded = [(state.object, state.unmodified - state.unloaded) for state in states if not state.expired]
     for state in states:
         _expire_unchanged(session, state)
+    if session.expire_on_commit:
+        return  # its program expects expired objects
     for instance, names in loaded:
-        if names and uses[0].thread is None:
+        if names:
             with suppress(InvalidRequestError), session.no_autoflush:  # its row may be gone
                 session.refresh(instance, names)
 
 
+def _expire_all_but_key(session: Session, state: InstanceState[object]) -> None:
+    names = [state.mapper.get_property_by_column(column).key for column in state.mapper.primary_key]
+    key = {name: state.dict[name] for name in names if name in state.dict}
+    private.expire_alone(session, state)
+    state.dict.update(key)
+
+
 def _expire_unchanged(session: Session, state: InstanceState[object]) -> None:
     if not state.modified:
-        private.expire_alone(session, state)
+        _expire_all_but_key(session, state)
         return
     unchanged = state.unmodified
     for name in (state.dict.keys() - unchanged).intersection(state.mapper.column_attrs.keys()):
