@@ -47,6 +47,8 @@ DRIVERS: Final = Drivers(
 class LentLink:
     """The connection of an ORM, with the methods of `Link` that a transaction uses."""
 
+    was_silent = False
+
     def __init__(self, driver: Any, timeout: float) -> None:
         self.driver, self._timeout, self._aborted = driver, timeout, False
         self._blocking = not hasattr(driver, "ensure_closed")  # of asyncmy and aiomysql
@@ -65,7 +67,7 @@ class LentLink:
         """See `Send`. Raises `BrokerError`."""
         if self.broken:
             raise Lost("MySQL: the ORM's connection was lost")
-        timer = asyncio.get_running_loop().call_later(self._timeout, self.abort)
+        timer = asyncio.get_running_loop().call_later(self._timeout, self.expire)
         try:
             if self._blocking:
                 return await in_thread(lambda: self._send_blocking(statements), self.abort)
@@ -85,6 +87,11 @@ class LentLink:
         except StopIteration as end:
             return cast(Result, end.value)
         raise TypeError(f"{type(self.driver).__module__} is not a blocking driver")
+
+    def expire(self) -> None:
+        """End the connection because it does not answer."""
+        self.was_silent = True
+        self.abort()
 
     def abort(self) -> None:
         """See `Link.abort`. Closing a blocking connection would free it under a thread that still uses it."""

@@ -25,7 +25,7 @@ from streamfw.contracts.store.watch import StatementWatch
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 
 from .drivers import LentLink
-from .errors import DRIVER_ERRORS, KILLED, READ_ONLY, number, takes_no_writes
+from .errors import DRIVER_ERRORS, KILLED, READ_ONLY, Lost, number, takes_no_writes
 from .handle import Handle
 from .handler_sessions import HandlerSessions
 from .link import Link, new_token
@@ -307,8 +307,11 @@ class HandlerTransaction(LongTransaction):
             self._handlers.reaper.leased.discard(self._token)
             if link is not None and link.broken:
                 self._handlers.login.abandon(self._token, *self._session[:1])
+                if isinstance(self._failed, Lost):
+                    self._pool.close_unused()  # each of them might cost another timeout
             if loan is not None:
                 loan.lost = link is not None and link.broken
+                loan._is_stale = isinstance(link, LentLink) and link.was_silent
                 with self._orm_watch():
                     await loan.close(self._committed)
 

@@ -20,9 +20,9 @@ ASYNCPG: Final = PrivateParts(
     {
         "asyncpg:Connection": "_addr _copy_in _do_execute _get_statement _listeners _on_release _params _prepare "
         "_protocol _server_caps _top_xact _transport",
-        "asyncpg:Pool": "_acquire",
+        "asyncpg:Pool": "_acquire _holders",
         "asyncpg.connect_utils": "_parse_connect_arguments",
-        "asyncpg.pool:PoolConnectionHolder": "_proxy _release _setup_inactive_callback",
+        "asyncpg.pool:PoolConnectionHolder": "_in_use _proxy _release _setup_inactive_callback",
         "asyncpg.pool:PoolConnectionProxy": "_con _detach _holder",
         "asyncpg.protocol:Protocol": "_is_cancelling _wait_for_cancellation queries_count",
         "asyncpg.transaction:Transaction": "_state",

@@ -26,7 +26,7 @@ from streamfw.util.contexts import apart
 
 from .base import SESSION, is_lost
 from .sqlalchemy_savepoints import begin_on_sqlite, follow, take_savepoint
-from .sqlalchemy_waits import report_waits_of
+from .sqlalchemy_waits import discard_idle, report_waits_of
 
 if TYPE_CHECKING:  # it needs greenlet
     from sqlalchemy.ext.asyncio import AsyncEngine, async_sessionmaker
@@ -102,6 +102,8 @@ class SessionLoan(Loan):
         return undo
 
     def _discard_if_lost(self) -> None:
+        if self._is_stale:
+            discard_idle(self._connection.engine)
         if self.lost or is_lost(self.driver):
             self._connection.invalidate()
 

@@ -327,7 +327,7 @@ class HandlerClaimConnection(ClaimConnection):
             return rows
         except DRIVER_ERRORS as error:
             if refuses_writes(error):
-                end(self.connection)  # the address may lead to the primary by now
+                self.pool.end_stale(self.connection)
             raise translated(error, "claiming for a handler's transaction") from error
 
     async def end(self, claim: LockedClaim | None, work: Work, chain: bool = False) -> None:

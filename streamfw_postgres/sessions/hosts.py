@@ -12,6 +12,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 import asyncpg
 
+from streamfw.brokerkit.hosts import Host, best_first, trying
 from streamfw.errors import BrokerError, BrokerUnavailable
 from streamfw_postgres.errors import DRIVER_ERRORS, said, translated
 from streamfw_postgres.private import ASYNCPG
@@ -42,26 +43,28 @@ class Hosts:
     def __init__(self, dsn: str, timeout: float) -> None:
         self._dsn = dsn
         self._timeout = timeout
-        self._primary: _Address | None = None
+        self._primary: Host | None = None
 
     async def first(self, doing: str, attempt: Callable[[Place], Awaitable[T]], fixed: Place) -> T:
         """Return the first result of `attempt`. `fixed` overrides the URL. Raises `BrokerUnavailable` with the fault of
         each host, or an error of `attempt` that is no outage."""
-        addresses, parameters, _ = parsed(dsn=self._dsn, ssl=False, direct_tls=False, **fixed)
+        listed, parameters, _ = parsed(dsn=self._dsn, ssl=False, direct_tls=False, **fixed)
+        addresses = list(map(_host, listed))
         wanted = parameters.target_session_attrs.value
         if wanted in ("primary", "read-write"):
-            addresses.sort(key=lambda address: address != self._primary)
+            addresses = best_first(sorted(addresses, key=lambda address: address != self._primary))
         tries = [(address, "standby" if wanted == "prefer-standby" else wanted) for address in addresses]
-        faults: dict[_Address, str] = {}
+        faults: dict[Host, str] = {}
         failure: Exception | None = None
         while tries:
             address, role = tries.pop(0)
-            host, port = address.rsplit("/.s.PGSQL.", 1) if isinstance(address, str) else address
+            host, port = address
             # A line of the password file serves all hosts, if it names any of them.
             place = {"host": host, "port": port, "target_session_attrs": role, "password": parameters.password}
             try:
-                async with asyncio.timeout(self._timeout):
-                    result = await attempt(place)
+                with trying(address):
+                    async with asyncio.timeout(self._timeout):
+                        result = await attempt(place)
             except asyncpg.TargetServerAttributeNotMatched:
                 faults[address] = f"does not match target_session_attrs={role}"
                 if wanted == "prefer-standby":
@@ -77,8 +80,8 @@ class Hosts:
                 return result
         if failure is not None and (isinstance(failure, BrokerError) or not translated(failure, doing).transient):
             raise failure
-        listed = "; ".join(f"{_name(address)}: {fault}" for address, fault in faults.items())
-        raise BrokerUnavailable(f"Postgres: {doing}: {listed}") from failure
+        text = "; ".join(f"{_name(address)}: {fault}" for address, fault in faults.items())
+        raise BrokerUnavailable(f"Postgres: {doing}: {text}") from failure
 
 
 def _concerns_one_host(error: Exception) -> bool:
@@ -86,8 +89,13 @@ def _concerns_one_host(error: Exception) -> bool:
     return isinstance(error.__cause__ if isinstance(error, BrokerError) else error, _OF_ONE_HOST)
 
 
-def _name(address: _Address) -> str:
-    if isinstance(address, str):
+def _host(address: _Address) -> Host:
+    if not isinstance(address, str):
         return address
+    folder, _, port = address.rpartition("/.s.PGSQL.")
+    return folder, int(port)
+
+
+def _name(address: Host) -> str:
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any, cast
+from weakref import WeakSet
 
 import asyncpg
 from asyncpg.pool import PoolConnectionProxy
@@ -82,6 +83,7 @@ class HandlerPool:
         self.limits: dict[object, Mapping[str, float]] = {}  # the time limits of their sessions, if known
         self.direct: set[object] = set()  # those whose connections know their process id; None stands for our own
         self.preparing: set[object] = set()  # those whose connections keep our prepared statements
+        self.stale = WeakSet[object]()  # the connections that `end_stale` has ended
         self.guards = True  # whether transactions for other brokers have `GUARD`
         self.silence = SilenceCheck(timeout, owner)
         self.timeout = timeout
@@ -172,7 +174,7 @@ class HandlerPool:
             link.watch = None
             self.silence.remove(watch)
             if refuses_writes(watch.error):
-                end(link)  # the address may lead to the primary by now
+                self.end_stale(link)
 
         return unwatch
 
@@ -200,7 +202,7 @@ class HandlerPool:
     async def probe(self, link: Pooled, mark: Mark | None, still_waits: Callable[[], bool]) -> None:
         """See `SilenceCheck`."""
         if await self.is_silent(link, mark, still_waits):
-            end(link)
+            self.end_stale(link)
 
     async def is_silent(self, link: Pooled, mark: Mark | None, still_waits: Callable[[], bool]) -> bool:
         """See `end_if_silent`."""
@@ -217,7 +219,18 @@ class HandlerPool:
             for session in sessions:
                 ending = partial(end_abandoned, self._connect, self.timeout, session, time.monotonic())
                 self.silence.start(session, ending)
-        end(connection)
+        self.end_stale(connection)
+
+    def end_stale(self, connection: Pooled) -> None:
+        """End a silent or read-only connection, and the idle ones. Each of them would cost a timeout or an attempt."""
+        if is_ended(connection):
+            return
+        self.stale.add(getattr(connection, "_con", connection))
+        connection.terminate()
+        self._return_warm()
+        for holder in cast(Any, self._pool)._holders if self._pool is not None else ():
+            if holder._in_use is None:
+                holder.terminate()
 
     def is_wanted(self) -> bool:
         """Return whether a task may be waiting for a connection."""

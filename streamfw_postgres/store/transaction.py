@@ -364,6 +364,7 @@ class PooledTransaction(PostgresUnit):
             else:
                 self.loan.begun(None)
                 self.loan.lost |= self.link.is_closed()
+                self.loan._is_stale = self.loan.lost and self.link in self._pool.stale
                 with orm_watch(self._pool, self.terms.lender):
                     await self.loan.close(self._committed)
 
@@ -375,7 +376,7 @@ class PooledTransaction(PostgresUnit):
             if not link.is_closed() and link.is_in_transaction():
                 self._takes_no_writes = await link.execute(_ROLLBACK_AND_ASK) == "SELECT 1"
             if self._takes_no_writes:
-                end(link)
+                self._pool.end_stale(link)
         except BaseException as error:
             end(link)  # rolls back
             if not isinstance(error, DRIVER_ERRORS):

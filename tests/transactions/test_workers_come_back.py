@@ -2,6 +2,7 @@
 
 import asyncio
 import copy
+import threading
 from contextlib import ExitStack, asynccontextmanager
 
 import pytest
@@ -11,7 +12,7 @@ from sqlalchemy import event
 from streamfw import App, SharedCommit, subscriber
 from streamfw.orm.sqlalchemy import Sessions
 from streamfw_postgres import Pool
-from tests.helpers import eventually
+from tests.helpers import PATIENCE, eventually
 from tests.services.pgbouncer import pgbouncer
 from tests.services.proxy import Proxy
 
@@ -68,6 +69,66 @@ async def test_an_idle_connection_of_an_orm_is_half_open(site, kind):
             proxy.forget()
             await send_order(site)
             await eventually(lambda: site.sales() == [1] and app.health().ok)
+
+
+@pytest.mark.parametrize(
+    ("site", "kind"),
+    [("postgres", "pool"), *((name, kind) for name in ("postgres", "mysql") for kind in KINDS)],
+    indirect=["site"],
+)
+@pytest.mark.cases("repetition", kind=["async session"])
+async def test_one_silent_connection_is_enough_to_replace_the_idle_ones(site, kind):
+    in_tasks, in_threads = asyncio.Barrier(4), threading.Barrier(4)
+    tried = set()
+
+    async def work(n, access):
+        if n > 1 and kind in ("session", "django"):
+            in_threads.wait(PATIENCE)
+        elif n > 1:
+            await in_tasks.wait()
+        await write(n, access)
+
+    @subscriber("orders", workers=4, attempts=2)
+    async def borrow(n: int, pool: Pool):
+        async with pool.acquire() as db:
+            await work(n, db)
+
+    class Losing(Proxy):
+        """Counts the handlers' connections that are used after `stale` was filled, and answers none of them."""
+
+        async def _pass_on(self, reader, writer, look):
+            while data := await reader.read(65536):
+                if b"into sale" in data:
+                    of_handlers.add(writer)
+                if writer not in stale:
+                    writer.write(data)
+                elif len(data) > 5:  # more than a farewell
+                    tried.add(writer)
+            writer.close()
+
+    of_handlers, stale = set(), set()
+    async with Losing.to_tcp("127.0.0.1", site.server.port) as proxy:
+        far = by_way_of(site, site.server.at(proxy.host, proxy.port))
+        plain = {}
+        if site.name == "mysql":
+            far.url += "?ssl_mode=disabled"
+            plain = {"connect_args": {"ssl_disabled": True}} if kind == "session" else {}
+        async with far.subscriber(kind.replace("pool", "raw"), work, engine_options=plain, workers=4) as (
+            handler,
+            orms,
+        ):
+            if (site.name, kind) == ("mysql", "django"):
+                connections.settings[orms[0]._alias]["OPTIONS"]["ssl_disabled"] = True
+            async with (
+                running(far, borrow if kind == "pool" else handler, orms, proxy) as app,
+                App(broker=site.with_options()).running() as sender,
+            ):
+                await sender.publish_many("orders", range(2, 6))
+                await eventually(lambda: app.snapshot().subscribers[0].counters["acked"] == 4)
+                stale |= of_handlers
+                await sender.publish("orders", 1)
+                await eventually(lambda: 1 in site.sales())
+    assert (len(stale) >= 4, len(tried)) == (True, 1)
 
 
 @on("postgres")

@@ -75,6 +75,7 @@ class Loan(ABC):
     The store may set `lost`, so that the ORM discards the connection."""
 
     lost = False
+    _is_stale = False  # it was silent or read-only, so the ORM should discard its idle connections too
     calls = 0  # of handlers, counted by the runtime
     driver: object
     watch: StatementWatch

@@ -16,6 +16,11 @@ from tests.services.proxy import Proxy
 PRIMARY = "target_session_attrs=read-write"
 
 
+@pytest.fixture(autouse=True)
+def no_host_has_failed(monkeypatch):
+    monkeypatch.setattr("streamfw.brokerkit.hosts._failed_at", {})
+
+
 @pytest.fixture
 async def hosts(database):
     async with Proxy.to_tcp("127.0.0.1", database.port) as first, Proxy.to_tcp("127.0.0.1", database.port) as second:
@@ -77,6 +82,19 @@ async def test_offsets_pass_a_silent_host(database, hosts, monkeypatch):
     hosts[0].hang()
     await (await PostgresOffsets(url_of(database, hosts)).connect()).close()
     assert hosts[1].received
+
+
+async def test_a_host_that_one_caller_has_given_up_comes_last_for_the_next(database, hosts, monkeypatch):
+    """The dashboard waits no longer than ``connect_timeout``."""
+    monkeypatch.setattr("streamfw.brokerkit.hosts.SILENT", 0)
+    url = url_of(database, hosts, PRIMARY)
+    hosts[0].hang()
+    connecting = asyncio.create_task(Database(url, PATIENCE).connect("testing", {}))
+    await eventually(lambda: hosts[0].accepted)
+    connecting.cancel()
+    await asyncio.wait([connecting])
+    await (await Database(url, PATIENCE).connect("testing", {})).close()
+    assert hosts[0].accepted == 1
 
 
 async def test_the_error_names_each_host(database, hosts):
