@@ -11,14 +11,14 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from contextvars import Context
 from functools import partial
-from typing import Any, Final
+from typing import Final
 from weakref import WeakSet
 
 from django.db import Error, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from streamfw.brokerkit.private.asgiref import move_locals_here
-from streamfw.brokerkit.private.django import POOL_CHECKS
+from streamfw.brokerkit.private.pools import wrap_check
 from streamfw.brokerkit.store.host import HOST, in_handler_thread
 from streamfw.brokerkit.store.orm_waits import as_round_trip, report_wait, with_orm_watch
 from streamfw.contracts.store.sql import Loan, Undo
@@ -69,8 +69,8 @@ class AtomicLoan(Loan):
             report_wait("round trip", self._connection.connection)  # on MySQL, it turns autocommit off
         elif pool is None:
             report_wait("connecting")
-        elif self._connection.vendor == "postgresql" and POOL_CHECKS.warn():
-            _report_checks(pool)
+        elif self._connection.vendor == "postgresql":
+            wrap_check(pool, as_round_trip)  # that of CONN_HEALTH_CHECKS
         with self._in_this_thread():
             self._atomic.__enter__()
         self.driver = self._connection.connection
@@ -170,12 +170,6 @@ class AtomicLoan(Loan):
         report(None)
         with self._connection.execute_wrapper(watched):
             hook()
-
-
-def _report_checks(pool: Any) -> None:
-    """Report the ping that psycopg's pool sends with ``CONN_HEALTH_CHECKS``."""
-    if pool._check is not None and getattr(pool._check, "func", None) is not as_round_trip:
-        pool._check = partial(as_round_trip, pool._check)
 
 
 @contextmanager

@@ -14,6 +14,7 @@ from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction, sessionmaker
 
 from streamfw.brokerkit.private import sqlalchemy as private
+from streamfw.brokerkit.private.pools import discard_idle
 from streamfw.brokerkit.private.sqlalchemy import LentConnection
 from streamfw.brokerkit.store.callers import binds_of_session
 from streamfw.brokerkit.store.host import in_handler_thread
@@ -26,7 +27,7 @@ from streamfw.util.contexts import apart
 
 from .base import SESSION, is_lost
 from .sqlalchemy_savepoints import begin_on_sqlite, follow, take_savepoint
-from .sqlalchemy_waits import discard_idle, report_waits_of
+from .sqlalchemy_waits import report_waits_of
 
 if TYPE_CHECKING:  # it needs greenlet
     from sqlalchemy.ext.asyncio import AsyncEngine, async_sessionmaker
@@ -103,7 +104,7 @@ class SessionLoan(Loan):
 
     def _discard_if_lost(self) -> None:
         if self._is_stale:
-            discard_idle(self._connection.engine)
+            discard_idle(self._connection.engine.pool)
         if self.lost or is_lost(self.driver):
             self._connection.invalidate()
 

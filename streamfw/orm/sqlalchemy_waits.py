@@ -3,22 +3,13 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Final, cast
 
 from sqlalchemy import Engine, event
 from sqlalchemy.pool import ConnectionPoolEntry, Pool
 
-from streamfw.brokerkit.private import PrivateParts
 from streamfw.brokerkit.store.orm_waits import as_round_trip, report_wait
 
-__all__ = ["discard_idle", "report_waits_of"]
-
-POOLS: Final = PrivateParts(
-    "SQLAlchemy",
-    "2.1.10",
-    "after a failover, each idle connection of an engine costs a timeout",
-    {"sqlalchemy.pool:Pool": "_invalidate"},
-)
+__all__ = ["report_waits_of"]
 
 
 def report_waits_of(engine: Engine) -> None:
@@ -32,12 +23,6 @@ def report_waits_of(engine: Engine) -> None:
     event.listen(engine, "do_connect", _connecting, insert=True)
     if not event.contains(Pool, "checkout", _checked_out):  # the listeners of all pools run before those of one
         event.listen(Pool, "checkout", _checked_out, insert=True)
-
-
-def discard_idle(engine: Engine) -> None:
-    """Let the pool replace each present connection at its next use. ``dispose`` would wait for a silent server."""
-    if POOLS.warn():
-        cast(Any, engine.pool)._invalidate(None)
 
 
 def _connecting(*_: object) -> None:

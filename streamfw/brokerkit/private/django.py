@@ -14,7 +14,6 @@ __all__ = [
     "CALLERS",
     "CONNECTIONS",
     "OUTSIDE_WRITES",
-    "POOL_CHECKS",
     "TEST_CASES",
     "TRANSACTIONS",
     "WRITE_LOCKS",
@@ -56,12 +55,6 @@ CONNECTIONS: Final = PrivateParts(
         _CONNECTION: "close_if_health_check_failed close_if_unusable_or_obsolete connection errors_occurred "
         "in_atomic_block is_usable queries_log"
     },
-)
-POOL_CHECKS: Final = PrivateParts(
-    "psycopg-pool",
-    "3.3.4",
-    "a worker can hang in the health check of Django's pool, if the server has gone silent",
-    {"psycopg_pool:ConnectionPool": "_check"},
 )
 OUTSIDE_WRITES: Final = PrivateParts(
     "Django",

@@ -1,0 +1,36 @@
+"""What streamfw uses of the pools of ORMs beyond their documents. This module imports none of them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from streamfw.brokerkit.private import PrivateParts
+
+__all__ = ["discard_idle", "wrap_check"]
+
+INVALIDATION: Final = PrivateParts(
+    "SQLAlchemy",
+    "2.1.10",
+    "after a failover, each idle connection of an engine costs a timeout",
+    {"sqlalchemy.pool:Pool": "_invalidate"},
+)
+CHECKS: Final = PrivateParts(
+    "psycopg-pool",
+    "3.3.4",
+    "a worker can hang in the health check of Django's pool, if the server has gone silent",
+    {"psycopg_pool:ConnectionPool": "_check"},
+)
+
+
+def discard_idle(pool: Any) -> None:
+    """Let a pool of SQLAlchemy replace each connection at its next use. ``dispose`` would wait for a silent server."""
+    if INVALIDATION.warn():
+        pool._invalidate(None)
+
+
+def wrap_check(pool: Any, wrapper: Callable[..., object]) -> None:
+    """Let a pool of psycopg call ``wrapper(check, connection)`` for its check, if it has one. May be called again."""
+    if CHECKS.warn() and pool._check is not None and getattr(pool._check, "func", None) is not wrapper:
+        pool._check = partial(wrapper, pool._check)
