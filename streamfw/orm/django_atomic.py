@@ -11,15 +11,13 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from contextvars import Context
 from functools import partial
-from typing import Final
-from weakref import WeakSet
 
 from django.db import Error, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from streamfw.brokerkit.private.asgiref import move_locals_here
 from streamfw.brokerkit.private.pools import wrap_check
-from streamfw.brokerkit.store.host import HOST, in_handler_thread
+from streamfw.brokerkit.store.host import in_handler_thread
 from streamfw.brokerkit.store.orm_waits import as_round_trip, report_wait, with_orm_watch
 from streamfw.contracts.store.sql import Loan, Undo
 from streamfw.contracts.store.watch import StatementWatch, ended_within
@@ -29,8 +27,6 @@ from streamfw.outcome.reading import MAY_SUCCEED
 from streamfw.unit_of_work import context_after_commit
 
 __all__ = ["AtomicLoan", "hooks_keep_context"]
-
-_trusted: Final = WeakSet[BaseDatabaseWrapper]()  # those that have connected since a connection was last found stale
 
 
 class AtomicLoan(Loan):
@@ -62,9 +58,6 @@ class AtomicLoan(Loan):
 
     def _open(self) -> None:
         pool = getattr(self._connection, "pool", None)
-        if self._connection not in _trusted and HOST.get() is None and self._connection.vendor != "sqlite":
-            self._connection.close()
-            _trusted.add(self._connection)
         if self._connection.connection is not None:
             report_wait("round trip", self._connection.connection)  # on MySQL, it turns autocommit off
         elif pool is None:
@@ -151,8 +144,6 @@ class AtomicLoan(Loan):
         finally:
             if not opened or getattr(connection, "pool", None) or self.lost or is_lost(connection.connection):
                 connection.close()
-            if self._is_stale or not opened:
-                _trusted.clear()
             if self._is_stale and hasattr(getattr(connection, "pool", None), "drain"):  # from psycopg-pool 3.3 on
                 connection.pool.drain()
 

@@ -77,7 +77,7 @@ async def test_an_idle_connection_of_an_orm_is_half_open(site, kind):
     indirect=["site"],
 )
 @pytest.mark.cases("repetition", kind=["async session"])
-async def test_one_silent_connection_is_enough_to_replace_the_idle_ones(site, kind):
+async def test_one_silent_connection_is_enough_to_replace_the_idle_ones(site, kind, request):
     in_tasks, in_threads = asyncio.Barrier(4), threading.Barrier(4)
     tried = set()
 
@@ -119,6 +119,9 @@ async def test_one_silent_connection_is_enough_to_replace_the_idle_ones(site, ki
         ):
             if (site.name, kind) == ("mysql", "django"):
                 connections.settings[orms[0]._alias]["OPTIONS"]["ssl_disabled"] = True
+            elif kind == "django":
+                connections.settings[orms[0]._alias]["OPTIONS"]["pool"] = True
+                request.addfinalizer(connections[orms[0]._alias].close_pool)
             async with (
                 running(far, borrow if kind == "pool" else handler, orms, proxy) as app,
                 App(broker=site.with_options()).running() as sender,
