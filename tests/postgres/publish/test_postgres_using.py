@@ -194,7 +194,8 @@ async def test_to_another_broker_through_the_outbox(url: str) -> None:
 
 
 async def test_a_message_for_the_outbox_costs_one_statement_without_rows_and_few_calls(url, monkeypatch):
-    monkeypatch.delitem(sys.modules, "django.conf", raising=False)  # another test may have imported it
+    for module in ("django.conf", "django.db"):  # another test may have imported them
+        monkeypatch.delitem(sys.modules, module, raising=False)
     app = App(brokers={"default": url, "events": "memory://"}, outbox=Outbox(relay=False))
     calls: list[str] = []
     statements: list[str] = []
