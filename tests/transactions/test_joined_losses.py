@@ -12,7 +12,7 @@ import pytest
 from dishka import Provider, Scope, make_async_container, provide
 from sqlalchemy import PoolProxiedConnection, event, select, text
 from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from streamfw import Message
 from streamfw.integrations.dishka import FromDishka, setup_dishka
@@ -171,6 +171,35 @@ async def test_an_async_retry_can_read_the_key_of_what_it_has_changed(site, make
         await session.commit()
         await sales(site, maker, handler)
     assert balances(site)[2] == 2
+
+
+@on("sqlite")
+@pytest.mark.parametrize("queries_first", [False, True])
+async def test_an_async_retry_can_read_the_columns_that_it_has_not_changed(site, maker, queries_first):
+    class Base(DeclarativeBase): ...
+
+    class Shop(Base):
+        __tablename__ = "shop"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        name: Mapped[str]
+        sign: Mapped[str]
+        version: Mapped[int] = mapped_column()
+        __mapper_args__ = {"version_id_col": version}
+
+    async def handler(n: int):
+        if queries_first:
+            await session.get(Account, 1)
+            assert shop.sign == ""
+        shop.sign = shop.name.upper()
+        await session.commit()
+
+    site.sql("create table shop (id integer primary key, name text, sign text, version integer)")
+    site.sql("insert into shop values (1, 'tea', '', 1)")
+    async with maker(expire_on_commit=False) as session:
+        shop = await session.get(Shop, 1)
+        await session.commit()
+        await sales(site, maker, handler)
+    assert site.sql("select sign, version from shop") == [("TEA", 2)]
 
 
 @on("sqlite")

@@ -464,6 +464,7 @@ def admit_guests() -> None:
     setattr(Engine, "raw_connection", warn_and_connect)  # noqa: B010
     event.listen(Session, "after_transaction_create", _leave_connection_of_test)
     event.listen(Session, "after_begin", _note_session)
+    event.listen(Session, "after_flush", _note_flush)
     event.listen(Session, "before_commit", _delay_listeners_of_empty_commit)
 
 
@@ -485,6 +486,14 @@ def _leave_connection_of_test(session: Session, transaction: SessionTransaction)
 def _note_session(session: Session, _: SessionTransaction, connection: Connection) -> None:
     if isinstance(connection, Guest):
         connection.note_session(session)
+
+
+def _note_flush(session: Session, _: object) -> None:
+    scope = current_scope()
+    if scope is None or session.expire_on_commit:
+        return
+    if any(guest.session is session for guest in list(scope.guests)):
+        scope.use_of(session).note_flush(session)
 
 
 def _delay_listeners_of_empty_commit(session: Session) -> None:

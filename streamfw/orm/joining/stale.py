@@ -1,7 +1,7 @@
 """Corrects the objects of a session that outlives a rolled-back attempt, such as a scoped session.
 
-The session believes in its commits, so the retry would trust objects that the database does not have. The objects that
-it has flushed are treated as by ``rollback()``. Any other object may have been read after an undone write. Those are
+The session believes in its commits, so the retry would trust objects that the database does not have. Inserted objects
+are expunged, and written attributes are expired. Any other value may have been read after an undone write. Those are
 loaded again when a later call first uses the session, because async code and detached objects cannot bear an expiry.
 
 A blocking session is not thread-safe, and its thread may serve another message by now. So the rollback only marks it.
@@ -19,7 +19,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import InstanceState, Session
-from sqlalchemy.orm.attributes import flag_modified
+from sqlalchemy.orm.attributes import flag_modified, instance_state
 
 from streamfw.brokerkit.private import sqlalchemy as private
 
@@ -37,7 +37,18 @@ class SessionUse:
         self.call = call
         self.inserted: WeakSet[InstanceState[object]] = WeakSet()
         self.updated: WeakSet[InstanceState[object]] = WeakSet()
+        self.written: WeakKeyDictionary[InstanceState[object], set[str]] = WeakKeyDictionary()
         self.undone_at = 0
+
+    def note_flush(self, session: Session) -> None:
+        """Note the written attributes. The others of an updated object stay readable after a rollback."""
+        for state in map(instance_state, session.dirty):
+            names = self.written.setdefault(state, set())
+            names.update(set(state.mapper.attrs.keys()) - state.unmodified)
+            for name, column in state.mapper.columns.items():
+                if column is state.mapper.version_id_col or getattr(column, "onupdate", None) is not None:
+                    names.add(name)
+            names.intersection_update(state.dict)  # a write-only relationship cannot be loaded
 
     def note_commit(self, session: Session) -> None:
         """Note the flushed objects of the transaction that is committing."""
@@ -52,6 +63,8 @@ class SessionUse:
                 continue
             if state in self.inserted:
                 private.expunge_alone(session, state)
+            elif self.written.get(state) and not state.modified:
+                session.expire(state.object, self.written[state])
             elif discards_changes or not state.modified:
                 _expire_all_but_key(session, state)
         self.inserted.clear()
@@ -99,7 +112,7 @@ def correct_if_stale(session: Session, call_began: int) -> None:
         use.undo(session, discards_changes=False)
 
     states = session.identity_map.all_states()
-    loaded = [(state.object, state.unmodified - state.unloaded) for state in states if not state.expired]
+    loaded = [(state.object, _to_reload(state, uses)) for state in states if not state.expired]
     for state in states:
         _expire_unchanged(session, state)
     if session.expire_on_commit:
@@ -108,6 +121,12 @@ def correct_if_stale(session: Session, call_began: int) -> None:
         if names:
             with suppress(InvalidRequestError), session.no_autoflush:  # its row may be gone
                 session.refresh(instance, names)
+
+
+def _to_reload(state: InstanceState[object], uses: list[SessionUse]) -> set[str]:
+    written = {name for use in uses for name in use.written.get(state, ())}
+    never_loaded = state.unloaded - written
+    return state.unmodified - never_loaded
 
 
 def _expire_all_but_key(session: Session, state: InstanceState[object]) -> None:
