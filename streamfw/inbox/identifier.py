@@ -84,7 +84,7 @@ class Identifier:
         if latest not in (None, name) and latest in self._first_names:
             self._warn_once(_SHARED_ROUTE)
             latest = name
-        if self._state.has_tags:
+        if self._state.marks.tagged:
             return self._scope.mark_id(identity, message, name, latest)
         if name is not None:
             self._warn_once(_NO_NAMES)

@@ -157,7 +157,6 @@ class Inbox(Component):
         state.replaced = None
         state.term = term_of(state.lease)
         state.marks = MarkStore.of(app.connection(self._store)).marks()
-        state.has_tags = state.marks.tagged
         await state.marks.known("", [""])  # a missing migration ends the start, and fails no message
         state.trouble.worked()
         if owner_name(state.owner):

@@ -36,7 +36,6 @@ class InboxState:
         self.owner = f"{os.getpid()}-{os.urandom(6).hex()}" + (f"/{owner}" if owner else "")
         self.lease = lease
         self.locks = IdLocks()
-        self.has_tags = False
         self.duplicates = 0
         self.replaced: BrokerRefused | None = None
         self.ending = asyncio.Event()

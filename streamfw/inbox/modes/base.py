@@ -54,7 +54,7 @@ class Mode(ABC):
 
     @abstractmethod
     async def finish(self, lock: IdLock, succeeded: Succeeded) -> None:
-        """Store the final verdict, and release the lock."""
+        """Store the final verdict. It is called once, just before the ids are unlocked."""
 
     async def mark_failed(self, identity: str) -> bool:
         """Mark a dead letter or a dropped message; see `Follower`. Return False if another process works on it."""
@@ -85,7 +85,10 @@ class Mode(ABC):
             if lock.early:  # The transaction holds the lock too. A further step would prevent a chained commit.
                 await self.state.locks.release(lock)
             else:
-                await after_verdict(partial(self.finish, lock), if_detached=True)
+                await after_verdict(partial(self._release, lock), if_detached=True)
+
+    async def _release(self, lock: IdLock, succeeded: Succeeded) -> None:
+        await self.state.locks.release(lock, partial(self.finish, lock, succeeded))
 
     async def _find_duplicates(
         self,

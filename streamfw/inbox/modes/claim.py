@@ -62,15 +62,11 @@ class ClaimMode(Mode):
     async def finish(self, lock: IdLock, succeeded: Succeeded) -> None:
         """Mark the messages that have succeeded, and give up the claims of the others."""
         state = self.state
-
-        async def end_claims() -> None:
-            if done := lock.done(succeeded):
-                await state.written(partial(state.marks.finish, self.consumer, done, state.owner))
-            if failed := sorted(lock.claimed.difference(done)):
-                with suppress(BrokerError):  # the claims expire, and the handler's own outcome counts
-                    await state.watched(state.marks.release(self.consumer, failed, state.owner))
-
-        await state.locks.release(lock, end_claims)
+        if done := lock.done(succeeded):
+            await state.written(partial(state.marks.finish, self.consumer, done, state.owner))
+        if failed := sorted(lock.claimed.difference(done)):
+            with suppress(BrokerError):  # the claims expire, and the handler's own outcome counts
+                await state.watched(state.marks.release(self.consumer, failed, state.owner))
 
     async def mark_failed(self, identity: str) -> bool:
         """See `Mode.mark_failed`."""

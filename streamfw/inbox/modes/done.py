@@ -34,10 +34,5 @@ class DoneMode(Mode):
 
     async def finish(self, lock: IdLock, succeeded: Succeeded) -> None:
         """Mark the messages that have succeeded."""
-        state = self.state
-
-        async def mark() -> None:
-            if done := lock.done(succeeded):
-                await state.written(partial(state.marks.add, self.consumer, done))
-
-        await state.locks.release(lock, mark)
+        if done := lock.done(succeeded):
+            await self.state.written(partial(self.state.marks.add, self.consumer, done))

@@ -92,8 +92,7 @@ class TransactionalMode(Mode):
         return set(await self.state.marks.add(self.consumer, ids, unit))
 
     async def finish(self, lock: IdLock, succeeded: Succeeded) -> None:
-        """Release the lock. The commit or the rollback has already decided about the marks."""
-        await self.state.locks.release(lock)
+        """Store nothing. The commit or the rollback has already decided about the marks."""
 
     async def mark_failed(self, identity: str) -> bool:
         """Only in a fan-out; see `Mode.mark_failed`. A further tag tells this mark from that of a commit."""
