@@ -99,7 +99,7 @@ class _LastLetters:
         pump = self._pump
         due = (await self._count()).due + pump.in_flight
         calls = self._calls()
-        goal = calls + max(due, self._estimate().due)
+        goal = calls + max(due, self._own_letters())
         idle_since = self._clock()
         empty_counts = 0  # It takes two, because a letter may be on its way to this process.
         while pump.state == "live" and calls < goal:
@@ -121,7 +121,7 @@ class _LastLetters:
         return self._pump.in_flight > len(self._pump.lanes.retries)
 
     def _has_had_letters(self) -> bool:
-        return bool(self._estimate().due or self._pump.counters.fetched)
+        return bool(self._own_letters() or self._pump.counters.fetched)
 
     def _calls(self) -> int:
         return _passed_on(self._pump.counters) + self._pump.counters.retried
@@ -133,13 +133,13 @@ class _LastLetters:
                 for queue in await asyncio.wait_for(self._connection.queues([own]), _ANSWER):
                     if (queue.name, queue.group) == (own.name, own.group) and queue.waiting is not None:
                         return _Backlog(queue.waiting + (queue.in_work or 0), queue.delayed or 0)
-        return self._estimate()
+        return _Backlog(due=self._own_letters())
 
-    def _estimate(self) -> _Backlog:
+    def _own_letters(self) -> int:
         """Count the letters that this process has made and not passed on."""
         made = self._failing.earlier.dead + self._failing.pump.counters.dead
         passed_on = _passed_on(self._handler.earlier) + _passed_on(self._pump.counters)
-        return _Backlog(max(0, made - passed_on))
+        return max(0, made - passed_on)
 
 
 def _passed_on(counters: Counters) -> int:
