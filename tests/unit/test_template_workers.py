@@ -16,6 +16,7 @@ from streamfw import App, Batch, Limit, Retry, Router, Template
 from streamfw.app import listing
 from streamfw.engine.runtime.pump import Pump
 from streamfw.memory import store
+from streamfw.memory.source import MemorySource
 from streamfw.testing import TestApp
 from tests.helpers import eventually, pumps_of
 from tests.virtual_time import in_virtual_time
@@ -125,6 +126,65 @@ async def test_workers_stay_busy_beside_idle_tenants_and_little_is_fetched_twice
         await asyncio.sleep(1.1 * 200 * seconds / WORKERS + 0.1)
         assert total(app, "acked") == 200
         assert total(app, "released") <= busy * WORKERS
+
+
+@in_virtual_time
+async def test_slow_fetches_for_fast_handlers_stay_large(monkeypatch):
+    fetch = MemorySource.fetch
+    connection = asyncio.Lock()
+    sizes = []
+
+    async def fetch_slowly(source, limit, max_bytes):
+        found = await fetch(source, limit, max_bytes)
+        async with connection:
+            await asyncio.sleep(0.03)
+        sizes.append(len(found))
+        return found
+
+    async def ship(number: int) -> None: ...
+
+    monkeypatch.setattr(MemorySource, "fetch", fetch_slowly)
+    async with with_backlogs(app_of(ship, 20), each=1) as app:
+        for _ in range(2):
+            await asyncio.sleep(5)
+            for tenant in range(20):
+                await app.publish_many(f"orders.{tenant}", range(40))
+        await asyncio.sleep(60)
+        assert total(app, "acked") == sum(sizes) == 20 * 81
+        assert sum(sizes) / len(sizes) > 1.5 * WORKERS
+
+
+@in_virtual_time
+async def test_handlers_that_never_suspend_are_settled_in_groups(monkeypatch):
+    settle = MemorySource.settle
+    sizes = []
+
+    async def settle_counted(source, settlements):
+        sizes.append(len(settlements))
+        return await settle(source, settlements)
+
+    async def ship(number: int) -> None: ...
+
+    monkeypatch.setattr(MemorySource, "settle", settle_counted)
+    async with with_backlogs(app_of(ship, 20, prefetch=50), each=50):
+        await asyncio.sleep(1)
+    assert sizes == [50] * 20
+
+
+@in_virtual_time
+async def test_a_small_tenant_gets_the_next_worker_beside_two_floods():
+    small = []
+
+    async def ship(number: int, tenant: int) -> None:
+        if tenant == 2:
+            small.append(number)
+        await asyncio.sleep(60)
+
+    async with with_backlogs(app_of(ship, 3, workers=2), 2, 20) as app:
+        await asyncio.sleep(150)
+        await app.publish("orders.2", 1)
+        await asyncio.sleep(35)
+        assert small == [1]
 
 
 @pytest.mark.parametrize("flood", ["backlog", "keys", "retries", "limit"])

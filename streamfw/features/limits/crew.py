@@ -21,6 +21,10 @@ from .fetch_line import FetchLine
 
 __all__ = ["Crew"]
 
+_HORIZON: Final = 0.1  # seconds of work to fetch ahead
+_WEIGHT: Final = 0.1  # of the latest call in the mean duration
+_SHORTEST: Final = 1e-5  # seconds that a call counts at least
+_LONGEST: Final = 1.0  # and at most, so that the mean soon forgets a single slow call
 _OCCUPIED: Final = 0.3  # seconds; longer than the pause between two questions of a source, so that it sees each end
 
 
@@ -43,7 +47,10 @@ class Crew:
         self.fetches = FetchLine(size, self.has_room)
         self._running = Counter[Member]()
         self._line: dict[Member, None] = {}
+        self._size = size
+        self._last_begin = -math.inf
         self._last_end = -math.inf
+        self._mean_duration: float | None = None
 
     def ask(self, member: Member) -> bool:
         """Join the line, and return whether it is this member's turn."""
@@ -59,6 +66,7 @@ class Crew:
     def begin(self, member: Member) -> None:
         """Use the turn for one handler."""
         self.free -= 1
+        self._last_begin = time.monotonic()
         self._running[member] += 1
         self.withdraw(member)
 
@@ -84,13 +92,30 @@ class Crew:
         """Return the worker tasks of all subscriptions that have running handlers. Thread-safe."""
         return [slot for member in list(self._running) for slot in member.slots()]
 
+    def note_duration(self, seconds: float) -> None:
+        """Note for how long a call has had its worker."""
+        seconds = min(seconds, _LONGEST)
+        if self._mean_duration is None:
+            self._mean_duration = seconds
+        self._mean_duration += _WEIGHT * (seconds - self._mean_duration)
+
+    @property
+    def ahead(self) -> int:
+        """The number of calls to fetch ahead. It follows from their duration, because their rate falls with small
+        fetches, and would keep those small."""
+        if self._mean_duration is None:
+            return 0
+        all_busy_for = 0.0 if self.free else time.monotonic() - self._last_begin
+        duration = max(self._mean_duration, all_busy_for, _SHORTEST)
+        return max(0, int(self._size * _HORIZON / duration) - self._size)
+
     def has_room(self) -> bool:
         """Return whether the messages of a further call may be fetched; see `fetch_line`."""
         return self.room(at_least=0) > 0
 
     def room(self, at_least: int) -> int:
         """Return how many further calls fit, which may be negative. A long line is counted only down to `at_least`."""
-        room = self.free + self.fetches.ahead
+        room = self.free + self.ahead
         for member in self._line:
             room -= member.waiting_calls
             if room <= at_least:

@@ -6,12 +6,16 @@ Theory of operation
     - The *pool* takes a ready message only at its turn. So waiting messages stay ready, and can go back to the broker.
     - The *limiter* uses the turn. It waits with a message only after a limit, or behind an earlier one of its key.
     - After a crash, the *source* waits for the turn before it records that a message begins.
+
+    A call that does not suspend keeps its worker from nobody. So after such a call, the next one passes the line if a
+    worker is free. Otherwise each message would cost a turn of the event loop and a settlement of its own.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+import time
 from collections import deque
 from collections.abc import Callable
 from typing import Final, Literal, Protocol, TypeAlias
@@ -49,6 +53,7 @@ class CrewMember:
         self.crew = crew
         self.pool: Pool | None = None
         self.must_keep_ready = False
+        self.last_begin = -math.inf
         self._per_call = 1
         self._wake_limiter = wake_limiter
         self._wake_fetcher: Callable[[], object] = lambda: None
@@ -56,6 +61,8 @@ class CrewMember:
         self._needs: set[Need] = set()
         self._review: asyncio.Handle | None = None
         self._reservation: asyncio.TimerHandle | None = None
+        self._has_just_begun = False  # a call, in this turn of the event loop
+        self._is_quick = False  # Its last call has not suspended.
         self._has_fetched = False
         self._is_called = False
         self._worker_freed_at = -math.inf
@@ -96,6 +103,8 @@ class CrewMember:
 
     def ask(self, need: Need) -> bool:
         """Join the line for a worker, and return whether it is this subscription's turn."""
+        if self._is_quick and self.crew.free and need != "source":
+            return True
         self._needs.add(need)
         return self.crew.ask(self)
 
@@ -108,15 +117,22 @@ class CrewMember:
     def begin(self) -> None:
         """Use the turn for one handler."""
         self._is_owed_worker = False
+        self.last_begin = time.monotonic()
         self.crew.begin(self)
-        if self.pool is not None and self.pool.ready:
+        was_quick = self._is_quick
+        self._is_quick = False
+        self._has_just_begun = True
+        if not was_quick and self.pool is not None and self.pool.ready:
             self.ask("pool")  # at once, so that these messages never cease to use room
         self.review_soon()
 
-    def end(self) -> None:
-        """Note that a handler has ended."""
+    def end(self, seconds: float) -> None:
+        """Note that a handler has ended after this time."""
+        self._is_quick = self._has_just_begun and self.running == 1
+        self._has_just_begun = False
+        self.crew.note_duration(seconds)
         self.crew.end(self)
-        self.crew.fetches.note_end()
+        self.crew.fetches.note_end(is_slow=not self.crew.ahead)
 
     def offer_turn(self) -> None:
         """Wake the parts that wait for the turn."""
@@ -132,6 +148,7 @@ class CrewMember:
 
     def _review_turn(self) -> None:
         self._review = None
+        self._has_just_begun = False
         if self.pool is not None and not self.pool.use_turn():
             self.withdraw("pool")
         self.crew.fetches.move_on()
@@ -168,7 +185,7 @@ class CrewMember:
         if not self._is_called and not fetches.ask(self, is_first=not self._has_fetched):
             return 0
         workers = 1 if fetches.has_waiters else max(1, self.crew.free)
-        return (workers + fetches.ahead) * self._per_call
+        return (workers + self.crew.ahead) * self._per_call
 
     def call(self, for_free_worker: bool) -> None:
         """See `fetch_line.Waiter.call`."""

@@ -1,9 +1,10 @@
 """Decides which subscriptions of a template may fetch, so that together they hold no more than one subscriber would.
 
 Theory of operation
-    The template has *room* for its free workers, and for as many further calls as have ended within the last `HORIZON`.
+    The template has *room* for its free workers, and for the further calls that they can soon begin (`Crew.ahead`).
     Ready messages that wait for a worker use that room. Without room, a subscription waits in line before its next
-    fetch. Each handler that ends calls the subscription with the fewest running handlers.
+    fetch. Each handler that ends calls the subscription with the fewest running handlers, and among equals the one
+    whose last handler began earliest.
 
     A fetch reserves nothing, because that of an idle subscription lasts for ever. So if the room is still free after
     `pace`, twice as many subscriptions are called. For the same reason, fetches may bring more than fits. The room is
@@ -15,7 +16,6 @@ Theory of operation
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable
 from heapq import nsmallest
 from itertools import islice
@@ -23,12 +23,13 @@ from typing import Final, Protocol
 
 __all__ = ["FetchLine"]
 
-HORIZON: Final = 0.1  # seconds of work to fetch ahead
 PACE: Final = 0.025  # seconds in which a called subscription usually gets its messages
 
 
 class Waiter(Protocol):
     """A subscription that wants to fetch."""
+
+    last_begin: float
 
     @property
     def running(self) -> int:
@@ -46,7 +47,6 @@ class FetchLine:
         self._workers = workers
         self._has_room = has_room
         self._line: dict[Waiter, None] = {}
-        self._ends: deque[float] = deque()
         self._timer: asyncio.TimerHandle | None = None
 
     def __contains__(self, waiter: Waiter) -> bool:
@@ -56,14 +56,6 @@ class FetchLine:
     def has_waiters(self) -> bool:
         """Whether any subscription waits for room."""
         return bool(self._line)
-
-    @property
-    def ahead(self) -> int:
-        """The number of calls to fetch ahead. Slow handlers may all end at one moment, so that many do not count."""
-        since = asyncio.get_running_loop().time() - HORIZON
-        while self._ends and self._ends[0] < since:
-            self._ends.popleft()
-        return max(0, len(self._ends) - self._workers)
 
     def ask(self, waiter: Waiter, is_first: bool) -> bool:
         """Return whether a subscription may fetch now. Otherwise it waits in the line."""
@@ -80,10 +72,8 @@ class FetchLine:
             self._timer.cancel()
             self._timer = None
 
-    def note_end(self) -> None:
-        """Note that a handler has ended."""
-        self._ends.append(asyncio.get_running_loop().time())
-        is_slow = not self.ahead
+    def note_end(self, is_slow: bool) -> None:
+        """Note that a handler has ended. `is_slow`: nothing is fetched ahead."""
         if self._line and self._has_room():
             self._call(1, for_free_worker=is_slow)
 
@@ -101,6 +91,6 @@ class FetchLine:
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(self.pace, self._call_more, 2 * count)
         head = islice(self._line, count + self._workers)  # no more than the workers have a running handler
-        for waiter in nsmallest(count, head, key=lambda waiter: waiter.running):
+        for waiter in nsmallest(count, head, key=lambda waiter: (waiter.running, waiter.last_begin)):
             del self._line[waiter]
             waiter.call(for_free_worker)

@@ -353,11 +353,6 @@ class Limiter:
             if key.called is None:
                 self._call_next(key)
 
-    def free_worker(self) -> None:
-        """Give the worker of an ended call back to its template."""
-        if self.member is not None:
-            self.member.end()
-
     def _wake(self) -> None:
         if self._line:
             next(iter(self._line)).set()
@@ -484,6 +479,8 @@ def limited(call: Call, limiter: Limiter, batch: bool) -> Call:
         slot.wait()
         if not await limiter.enter(single, slot):
             return NotYet(_INTERRUPTED if batch else limiter.park(message))
+        member = limiter.member
+        began = 0.0 if member is None else member.last_begin
         try:
             if not batch and message.lost:  # while it waited; another process may have it by now
                 return NotYet(_INTERRUPTED)
@@ -492,6 +489,7 @@ def limited(call: Call, limiter: Limiter, batch: bool) -> Call:
         finally:
             if slot.left is None:  # otherwise the handler still runs, and its permits end as after a kill
                 limiter.leave(single)
-            limiter.free_worker()
+            if member is not None:
+                member.end(time.monotonic() - began)
 
     return call_within_limits
