@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import aio_pika
 
+from streamfw.brokerkit.hosts import best_first
 from streamfw.errors import BrokerError
 from streamfw_rabbit.errors import DRIVER_ERRORS, translated
 
 from .connecting import ConnectionOptions
-from .hosts import best_first
 
 __all__ = ["connect"]
 

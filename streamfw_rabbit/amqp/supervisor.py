@@ -7,7 +7,7 @@ Theory of operation
 
     Between attempts it waits for a random time, up to a fifth of the outage so far, but at least `backoff[0]` and at
     most `backoff[1]` seconds. So a server that was away briefly is found at once. After a long outage, clients do not
-    all come back at the same moment. Several hosts are tried in turn, and `hosts` chooses the first one.
+    all come back at the same moment. Several hosts are tried in turn, beginning with `best_first`.
 
     It gives up if its first connection is refused (`BrokerRefused`): wrong credentials, a missing vhost, or an invalid
     certificate. From then on `connected` raises that error. With several hosts, all of them must refuse, because some
@@ -28,6 +28,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from typing import Final, TypeAlias
 
+from streamfw.brokerkit.hosts import best_first, trying
 from streamfw.brokerkit.secrets import SecretUnavailable
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable
@@ -39,7 +40,6 @@ from .connecting import ConnectionOptions, connect
 from .connection import ServerConnection
 from .declaring_channel import DeclaringChannel
 from .fast_channel import is_available
-from .hosts import best_first, trying
 
 __all__ = ["ConnectionOptions", "ConnectionSupervisor", "Listener", "ServerConnection"]
 

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from streamfw.brokerkit import hosts
 from streamfw_rabbit import RabbitBroker
-from streamfw_rabbit.amqp import hosts
 from streamfw_rabbit.topology import upkeep
 from tests.helpers import eventually
 from tests.rabbit.rabbit_broker_kit import member, outgoing, send
