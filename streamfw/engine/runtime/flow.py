@@ -27,7 +27,7 @@ from .waiting.known_retries import KnownRetries
 from .waiting.lanes import Lanes
 from .working.batch_workers import BatchWorkerPool
 from .working.shared_workers import SharedWorkerPool
-from .working.turns import Turns
+from .working.turns import RetryLine
 from .working.workers import PoolEvents, WorkerPool
 
 __all__ = ["Flow"]
@@ -71,7 +71,7 @@ class Flow:
             goes_down=life.goes_down,
         )
         self.worker_pool = _pool_type(plan)(plan, self.lanes, events, self._to_settle, self.done)
-        self.turns = Turns(self.worker_pool, self.lanes)
+        self.turns = RetryLine(self.worker_pool, self.lanes)
         self.settler = Settler(
             self.done,
             self._to_settle,

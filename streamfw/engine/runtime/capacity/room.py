@@ -12,7 +12,7 @@ from streamfw.engine.runtime.settler import Settler
 from streamfw.engine.runtime.state.plan import Counters, Plan
 from streamfw.engine.runtime.state.troubles import OPENING, Troubles
 from streamfw.engine.runtime.waiting.lanes import Lanes
-from streamfw.engine.runtime.working.turns import Turns
+from streamfw.engine.runtime.working.turns import RetryLine
 from streamfw.engine.runtime.working.workers import WorkerPool
 from streamfw.observe.logs import SubscriberLog
 
@@ -43,7 +43,7 @@ class Room:
         lanes: Lanes,
         worker_pool: WorkerPool,
         settler: Settler,
-        turns: Turns,
+        turns: RetryLine,
         counters: Counters,
         troubles: Troubles,
         log: SubscriberLog,

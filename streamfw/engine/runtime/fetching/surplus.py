@@ -21,10 +21,10 @@ REMEMBERED: Final = 10_000  # released messages with a turn; another process may
 class Surplus:
     """Releases deliveries whose handlers have not begun. `given_back` counts them.
 
-    A message with a turn (see `Turns`), such as a due retry, is released only once, so that an idle process can take
-    it. If the message comes back to this process, it stays from then on. Otherwise the source would deliver the same
-    failing messages again and again, before its backlog. If the broker does not store attempts, such a message always
-    stays, because its count would begin again.
+    A message with a turn (see `RetryLine`), such as a due retry, is released only once, so that an idle process can
+    take it. If the message comes back to this process, it stays from then on. Otherwise the source would deliver the
+    same failing messages again and again, before its backlog. If the broker does not store attempts, such a message
+    always stays, because its count would begin again.
 
     With an order, a later message must not overtake a released message of its key. So no fetch begins until the release
     is settled. A fetch that is already under way may bring such messages, and these are released as well. For that,

@@ -21,12 +21,12 @@ from streamfw.engine.runtime.waiting.lanes import Lanes
 
 from .workers import WorkerPool
 
-__all__ = ["Turns"]
+__all__ = ["RetryLine"]
 
 SEARCHES: Final = 100  # searches of the backlog per round of the line, at most; each reads the whole line
 
 
-class Turns:
+class RetryLine:
     """The line of one pump. `is_owed`: the backlog has earned a turn, and none of its messages was ready."""
 
     def __init__(self, pool: WorkerPool, lanes: Lanes) -> None:

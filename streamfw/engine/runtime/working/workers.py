@@ -86,7 +86,7 @@ class WorkerPool:
         self.member = None if plan.limiter is None else plan.limiter.member  # only a template's subscription has one
         self.originals = Originals(plan.has_middleware)
         self.ready: deque[Delivery] = deque()
-        self.line_at_most = 0  # for `Turns`; reset when other messages are put before the ready ones
+        self.line_at_most = 0  # for `RetryLine`; reset when other messages are put before the ready ones
         self.slots: set[Slot] = set()
         self.idle: list[Signal] = []
         self.shelf: list[Delivery] | None = None  # ready messages while the pump is held

@@ -13,7 +13,7 @@ from streamfw.contracts.slot import Slot
 from streamfw.engine.runtime.waiting import known_retries
 from streamfw.engine.runtime.waiting.known_retries import KnownRetries
 from streamfw.engine.runtime.waiting.lanes import Lanes
-from streamfw.engine.runtime.working.turns import Turns
+from streamfw.engine.runtime.working.turns import RetryLine
 from streamfw.message import EXPIRES, Headers
 from tests.virtual_time import elapsed, now, until
 
@@ -170,7 +170,7 @@ async def pool():
     ],
 )
 async def test_a_failure_in_the_line_of_retries_gives_the_backlog_a_turn(pool, line, backlog, ready, is_owed):
-    turns = Turns(pool, pool.lanes)
+    turns = RetryLine(pool, pool.lanes)
     pool.arrive(messages(backlog))
     for name in line.split():
         turns.join(message(name, has_turn=True))
@@ -193,7 +193,7 @@ async def test_a_long_line_is_not_read_again_for_each_failure_or_retry(pool):
             return super().__getitem__(place)
 
     pool.ready = Ready(message(str(number), has_turn=True) for number in range(1000))
-    turns = Turns(pool, pool.lanes)
+    turns = RetryLine(pool, pool.lanes)
     for _ in range(5):
         turns.failed_again()
     for name in "abcde":
@@ -207,7 +207,7 @@ async def test_the_line_keeps_its_order_while_workers_and_holds_change_it(pool):
         turns.join(message(name, has_turn=True), messages(behind))
         return names_of(pool.ready)
 
-    turns = Turns(pool, pool.lanes)
+    turns = RetryLine(pool, pool.lanes)
     pool.arrive(messages("7 8 9"))
     assert [join("1"), join("2"), join("a1", "a2")][-1] == "1 2 a1 a2 7 8 9"
     pool.ready.popleft()
@@ -225,7 +225,7 @@ async def test_the_line_keeps_its_order_while_workers_and_holds_change_it(pool):
 
 
 async def test_a_long_line_admits_the_backlog_a_hundred_times_per_round(pool):
-    turns = Turns(pool, pool.lanes)
+    turns = RetryLine(pool, pool.lanes)
     pool.arrive([message(str(number), has_turn=number < 250) for number in range(260)])
     for _ in range(7):
         turns.failed_again()
