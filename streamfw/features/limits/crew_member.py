@@ -208,6 +208,8 @@ class CrewMember:
         Retries and the later messages of a key need no fetch, and may take each worker that was meant for this
         subscription. So it keeps the messages that it has fetched for such a worker.
         """
+        if self.crew.free and not any(slot.busy for slot in self.slots()):
+            return 0  # They wait only for the event loop.
         if "pool" not in self._needs or not self.waiting_calls:
             return surplus
         assert self.pool is not None
