@@ -10,9 +10,9 @@ from contextvars import copy_context
 import psycopg
 import pytest
 from dishka import Provider, Scope, make_async_container, provide
-from sqlalchemy import PoolProxiedConnection, event, select, text
+from sqlalchemy import ForeignKey, PoolProxiedConnection, event, select, text, update
 from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship, selectinload
 
 from streamfw import Message
 from streamfw.integrations.dishka import FromDishka, setup_dishka
@@ -200,6 +200,42 @@ async def test_an_async_retry_can_read_the_columns_that_it_has_not_changed(site,
         await session.commit()
         await sales(site, maker, handler)
     assert site.sql("select sign, version from shop") == [("TEA", 2)]
+
+
+@on("sqlite")
+@pytest.mark.parametrize("way", ["expression", "bulk update"])
+async def test_a_kept_counter_keeps_its_name_and_the_filter_of_its_collection(site, maker, way):
+    class Base(DeclarativeBase): ...
+
+    class Rule(Base):
+        __tablename__ = "rule"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        shop_id: Mapped[int] = mapped_column(ForeignKey("shop.id"))
+
+    class Shop(Base):
+        __tablename__ = "shop"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        name: Mapped[str]
+        visits: Mapped[int]
+        rules: Mapped[list[Rule]] = relationship()
+
+    async def handler(n: int):
+        assert shop.name == "tea"
+        await session.get(Account, 1)
+        visits = Shop.visits + len(shop.rules)
+        if way == "expression":
+            shop.visits = visits
+        else:
+            await session.execute(update(Shop).values(visits=visits))
+        await session.commit()
+
+    site.sql("create table shop as select 1 id, 'tea' name, 0 visits")
+    site.sql("create table rule as select 1 id, 1 shop_id union select 2, 1")
+    async with maker(expire_on_commit=False) as session:
+        shop = await session.scalar(select(Shop).options(selectinload(Shop.rules.and_(Rule.id == 1))))
+        await session.commit()
+        await sales(site, maker, handler)
+    assert site.sql("select visits from shop") == [(1,)]
 
 
 @on("sqlite")

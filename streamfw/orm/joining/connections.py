@@ -10,7 +10,7 @@ from typing import Any, Final, TypeVar, cast
 from sqlalchemy import Connection, CursorResult, Engine, PoolProxiedConnection, RootTransaction, event
 from sqlalchemy.engine.interfaces import IsolationLevel
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
-from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
+from sqlalchemy.orm import InstanceState, Mapper, Session, SessionTransaction, SessionTransactionOrigin
 
 from streamfw.brokerkit.private.sqlalchemy import (
     LentConnection,
@@ -30,6 +30,7 @@ from streamfw.orm.sqlalchemy_functions import effect_on, forget_functions, write
 
 from .ledger import Work
 from .scope import Scope, current_scope
+from .stale import SessionUse
 from .turns import EVERYTHING, Reservation
 
 __all__ = ["Guest", "Host", "admit_guests"]
@@ -465,6 +466,7 @@ def admit_guests() -> None:
     event.listen(Session, "after_transaction_create", _leave_connection_of_test)
     event.listen(Session, "after_begin", _note_session)
     event.listen(Session, "after_flush", _note_flush)
+    event.listen(Mapper, "refresh", _note_bulk_update, raw=True)
     event.listen(Session, "before_commit", _delay_listeners_of_empty_commit)
 
 
@@ -488,12 +490,26 @@ def _note_session(session: Session, _: SessionTransaction, connection: Connectio
         connection.note_session(session)
 
 
-def _note_flush(session: Session, _: object) -> None:
+def _use_without_expiry(session: Session | None) -> SessionUse | None:
+    """Return the record of a joined session whose objects keep their values after a commit."""
     scope = current_scope()
-    if scope is None or session.expire_on_commit:
+    if scope is None or session is None or session.expire_on_commit:
+        return None
+    if not any(guest.session is session for guest in list(scope.guests)):
+        return None
+    return scope.use_of(session)
+
+
+def _note_flush(session: Session, _: object) -> None:
+    if use := _use_without_expiry(session):
+        use.note_flush(session)
+
+
+def _note_bulk_update(state: InstanceState[object], query: object, names: set[str] | None) -> None:
+    if query is not None or names is None:  # the values come from the database
         return
-    if any(guest.session is session for guest in list(scope.guests)):
-        scope.use_of(session).note_flush(session)
+    if use := _use_without_expiry(state.session):
+        use.note_bulk_update(state, names)
 
 
 def _delay_listeners_of_empty_commit(session: Session) -> None:

@@ -11,7 +11,7 @@ A later call undoes its flushes: at its start if it runs in that thread, or else
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import count
 from typing import Final
@@ -19,7 +19,8 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import InstanceState, Session
-from sqlalchemy.orm.attributes import flag_modified, instance_state
+from sqlalchemy.orm.attributes import flag_modified, instance_state, set_committed_value
+from sqlalchemy.orm.collections import collection_adapter
 
 from streamfw.brokerkit.private import sqlalchemy as private
 
@@ -38,17 +39,23 @@ class SessionUse:
         self.inserted: WeakSet[InstanceState[object]] = WeakSet()
         self.updated: WeakSet[InstanceState[object]] = WeakSet()
         self.written: WeakKeyDictionary[InstanceState[object], set[str]] = WeakKeyDictionary()
+        self.deleted_keys: set[object] = set()
         self.undone_at = 0
 
     def note_flush(self, session: Session) -> None:
         """Note the written attributes. The others of an updated object stay readable after a rollback."""
+        self.deleted_keys.update(instance_state(one).key for one in session.deleted)
         for state in map(instance_state, session.dirty):
             names = self.written.setdefault(state, set())
-            names.update(set(state.mapper.attrs.keys()) - state.unmodified)
+            names.update(_changed(state))
             for name, column in state.mapper.columns.items():
                 if column is state.mapper.version_id_col or getattr(column, "onupdate", None) is not None:
                     names.add(name)
-            names.intersection_update(state.dict)  # a write-only relationship cannot be loaded
+
+    def note_bulk_update(self, state: InstanceState[object], names: Iterable[str]) -> None:
+        """Note the attributes that an ``update()`` statement has set on a loaded object."""
+        self.written.setdefault(state, set()).update(names)
+        self.updated.add(state)
 
     def note_commit(self, session: Session) -> None:
         """Note the flushed objects of the transaction that is committing."""
@@ -63,12 +70,20 @@ class SessionUse:
                 continue
             if state in self.inserted:
                 private.expunge_alone(session, state)
-            elif self.written.get(state) and not state.modified:
-                session.expire(state.object, self.written[state])
             elif discards_changes or not state.modified:
-                _expire_all_but_key(session, state)
+                self._expire_written(session, state)
         self.inserted.clear()
         self.updated.clear()
+
+    def _expire_written(self, session: Session, state: InstanceState[object]) -> None:
+        names = self.written.get(state)
+        if names is None:
+            _expire_all_but_key(session, state)
+            return
+        names.update(_changed(state))
+        unflushed = set(state.mapper.attrs.keys()) - state.unmodified
+        if names or unflushed:
+            session.expire(state.object, names | unflushed)
 
 
 _undone: Final[WeakKeyDictionary[Session, list[SessionUse]]] = WeakKeyDictionary()
@@ -113,6 +128,7 @@ def correct_if_stale(session: Session, call_began: int) -> None:
 
     states = session.identity_map.all_states()
     loaded = [(state.object, _to_reload(state, uses)) for state in states if not state.expired]
+    collections = [(state.object, _unwritten_collections(state, uses)) for state in states]
     for state in states:
         _expire_unchanged(session, state)
     if session.expire_on_commit:
@@ -121,6 +137,28 @@ def correct_if_stale(session: Session, call_began: int) -> None:
         if names:
             with suppress(InvalidRequestError), session.no_autoflush:  # its row may be gone
                 session.refresh(instance, names)
+    deleted_keys = {key for use in uses for key in use.deleted_keys}
+    for instance, members in collections:
+        for name, before in members.items():
+            _keep_filter(instance, name, deleted_keys | {instance_state(one).key for one in before})
+
+
+def _unwritten_collections(state: InstanceState[object], uses: list[SessionUse]) -> dict[str, list[object]]:
+    written = {name for use in uses for name in use.written.get(state, ())}
+    names = {one.key for one in state.mapper.relationships if one.uselist} & state.unmodified
+    return {name: [*collection_adapter(state.dict[name])] for name in names - written if name in state.dict}
+
+
+def _keep_filter(instance: object, name: str, keys: set[object]) -> None:
+    """A refresh forgets the criteria that a collection was loaded with, so only deleted members may return."""
+    if name in vars(instance):
+        present = collection_adapter(vars(instance)[name])
+        set_committed_value(instance, name, [one for one in present if instance_state(one).key in keys])
+
+
+def _changed(state: InstanceState[object]) -> set[str]:
+    loadable = {*state.dict, *state.mapper.column_attrs.keys()}  # a write-only relationship is in neither
+    return loadable.intersection(state.mapper.attrs.keys()) - state.unmodified
 
 
 def _to_reload(state: InstanceState[object], uses: list[SessionUse]) -> set[str]:
