@@ -495,7 +495,7 @@ def _use_without_expiry(session: Session | None) -> SessionUse | None:
     scope = current_scope()
     if scope is None or session is None or session.expire_on_commit:
         return None
-    if not any(guest.session is session for guest in list(scope.guests)):
+    if not any(isinstance(guest, Guest) and guest.session is session for guest in list(scope.guests)):
         return None
     return scope.use_of(session)
 
