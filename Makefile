@@ -3,7 +3,7 @@
 
 PY := .venv/bin/python
 # These numbers suit two cores: workers wait much of their time, most of all in the matrix. They share the servers.
-WORKERS ?= $(if $(filter matrix,$@),10,$(if $(filter test,$@),4,6))
+WORKERS ?= $(if $(filter matrix,$@),10,$(if $(filter test,$@),5,6))
 # Tests start hundreds of interpreters, and each would compile all sources again.
 unexport PYTHONDONTWRITEBYTECODE
 

@@ -170,6 +170,7 @@ async def test_a_second_signal_ends_at_once(tmp_path: Path, uvloop: str) -> None
     assert code == 130
 
 
+@pytest.mark.slow
 async def test_a_signal_while_it_waits_for_a_server(tmp_path: Path) -> None:
     source = """
     import logging
@@ -263,6 +264,7 @@ async def test_a_failure_is_told_and_ends_with_1(tmp_path: Path, name: str) -> N
         assert "Traceback" not in errors, "what we say ourselves needs none"
 
 
+@pytest.mark.slow
 async def test_an_interrupt_in_a_handler_ends_the_process_as_one(tmp_path: Path) -> None:
     source = """
     @subscriber("orders")
@@ -277,6 +279,7 @@ async def test_an_interrupt_in_a_handler_ends_the_process_as_one(tmp_path: Path)
     assert out == "running\nlifespan ends\n", "and it has drained before"
 
 
+@pytest.mark.slow
 async def test_a_handler_that_exits_ends_the_process_with_its_code(tmp_path: Path) -> None:
     source = """
     @subscriber("orders")
