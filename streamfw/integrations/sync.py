@@ -84,8 +84,7 @@ class SyncApp:
         self._lock = _locks.setdefault(app, SetupLock())  # for starting and ending; the app's thread never takes it
         self._stop: Callable[[], object] | None = None
         self._process, self._alive = 0, False
-        if app._built is None:
-            app._watch_orms_early()
+        app._watch_orms_early()
 
     @property
     def jobs(self) -> SyncJobs:
