@@ -12,7 +12,7 @@ import pytest
 from dishka import Provider, Scope, make_async_container, provide
 from sqlalchemy import ForeignKey, PoolProxiedConnection, event, select, text, update
 from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship, selectinload
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, contains_eager, mapped_column, relationship, selectinload
 
 from streamfw import Message
 from streamfw.integrations.dishka import FromDishka, setup_dishka
@@ -202,23 +202,31 @@ async def test_an_async_retry_can_read_the_columns_that_it_has_not_changed(site,
     assert site.sql("select sign, version from shop") == [("TEA", 2)]
 
 
+class Base(DeclarativeBase): ...
+
+
+class Rule(Base):
+    __tablename__ = "rule"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    shop_id: Mapped[int] = mapped_column(ForeignKey("shop.id"))
+
+
+class Shop(Base):
+    __tablename__ = "shop"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    name: Mapped[str]
+    visits: Mapped[int]
+    rules: Mapped[list[Rule]] = relationship()
+
+
+def open_shop(site):
+    site.sql("create table shop as select 1 id, 'tea' name, 0 visits")
+    site.sql("create table rule as select 1 id, 1 shop_id union select 2, 1 union select 3, 1")
+
+
 @on("sqlite")
 @pytest.mark.parametrize("way", ["expression", "bulk update"])
 async def test_a_kept_counter_keeps_its_name_and_the_filter_of_its_collection(site, maker, way):
-    class Base(DeclarativeBase): ...
-
-    class Rule(Base):
-        __tablename__ = "rule"
-        id: Mapped[int] = mapped_column(primary_key=True)
-        shop_id: Mapped[int] = mapped_column(ForeignKey("shop.id"))
-
-    class Shop(Base):
-        __tablename__ = "shop"
-        id: Mapped[int] = mapped_column(primary_key=True)
-        name: Mapped[str]
-        visits: Mapped[int]
-        rules: Mapped[list[Rule]] = relationship()
-
     async def handler(n: int):
         assert shop.name == "tea"
         await session.get(Account, 1)
@@ -229,13 +237,42 @@ async def test_a_kept_counter_keeps_its_name_and_the_filter_of_its_collection(si
             await session.execute(update(Shop).values(visits=visits))
         await session.commit()
 
-    site.sql("create table shop as select 1 id, 'tea' name, 0 visits")
-    site.sql("create table rule as select 1 id, 1 shop_id union select 2, 1")
+    open_shop(site)
     async with maker(expire_on_commit=False) as session:
         shop = await session.scalar(select(Shop).options(selectinload(Shop.rules.and_(Rule.id == 1))))
         await session.commit()
         await sales(site, maker, handler)
     assert site.sql("select visits from shop") == [(1,)]
+
+
+@on("sqlite")
+@pytest.mark.parametrize(
+    ("loading", "change", "expected"),
+    [
+        ("all", "delete from rule where id = 2", {1, 2, 3}),
+        ("all", "update rule set shop_id = 9 where id = 2", {1, 2, 3}),
+        ("criteria", "update rule set shop_id = 1", {1, 2}),
+        ("join", "update account set balance = 1", {1, 2}),
+    ],
+)
+async def test_a_retry_finds_the_stored_members_of_a_collection(site, maker, loading, change, expected):
+    queries = {
+        "all": select(Shop).options(selectinload(Shop.rules)),
+        "criteria": select(Shop).options(selectinload(Shop.rules.and_(Rule.id < 3))),
+        "join": select(Shop).join(Shop.rules).where(Rule.id < 3).options(contains_eager(Shop.rules)),
+    }
+    shops = []
+
+    async def handler(n: int):
+        if not shops:
+            await session.execute(text(change))
+        shops.append((await session.scalars(queries[loading])).unique().one())
+        await session.commit()
+
+    open_shop(site)
+    async with maker(expire_on_commit=False) as session:
+        await sales(site, maker, handler)
+    assert {rule.id for rule in shops[1].rules} == expected
 
 
 @on("sqlite")

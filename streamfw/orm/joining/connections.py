@@ -228,6 +228,8 @@ class Guest(SharedConnection):
             if facts.effect > Effect.READ or self.dialect.name != "sqlite":
                 ledger.prepare(self._work)
             effect = effect_on(self, facts)
+            if effect is Effect.WRITE:
+                self._scope.changed_tables.update(facts.tables)
             if effect is not facts.effect:
                 self._work.functions |= writers_in(self.dialect, facts)
             if self._reservation is not None:

@@ -96,6 +96,7 @@ class Scope:
         self.listeners = listeners
         self.named_locks = named_locks
         self.began = moment()
+        self.changed_tables: set[str] = set()
         self._sessions: WeakKeyDictionary[Session, list[SessionUse]] = WeakKeyDictionary()
         self.root_reservation = Reservation(self.blocking)
         self._first_visit = _Visit(self, self.root_reservation, -1)
@@ -149,7 +150,7 @@ class Scope:
         uses = self._sessions.setdefault(session, [])
         call = self._visit().call
         if not uses or uses[-1].call != call:
-            uses.append(SessionUse(threading.get_ident() if self.blocking else None, call))
+            uses.append(SessionUse(threading.get_ident() if self.blocking else None, call, self.changed_tables))
         return uses[-1]
 
     def _mark_sessions_stale(self, since: int = -1) -> None:

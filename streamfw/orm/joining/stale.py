@@ -31,9 +31,13 @@ moment: Final = count().__next__
 
 
 class SessionUse:
-    """What one call has committed through one session. `thread` is None for an async session."""
+    """What one call has committed through one session. `thread` is None for an async session.
 
-    def __init__(self, thread: int | None, call: int) -> None:
+    `changed_tables`: those whose existing rows any session of the attempt may have changed.
+    """
+
+    def __init__(self, thread: int | None, call: int, changed_tables: set[str]) -> None:
+        self.changed_tables = changed_tables
         self.thread = thread
         self.call = call
         self.inserted: WeakSet[InstanceState[object]] = WeakSet()
@@ -128,7 +132,7 @@ def correct_if_stale(session: Session, call_began: int) -> None:
 
     states = session.identity_map.all_states()
     loaded = [(state.object, _to_reload(state, uses)) for state in states if not state.expired]
-    collections = [(state.object, _unwritten_collections(state, uses)) for state in states]
+    collections = [(state.object, _collections_to_keep(state, uses)) for state in states]
     for state in states:
         _expire_unchanged(session, state)
     if session.expire_on_commit:
@@ -143,10 +147,19 @@ def correct_if_stale(session: Session, call_began: int) -> None:
             _keep_filter(instance, name, deleted_keys | {instance_state(one).key for one in before})
 
 
-def _unwritten_collections(state: InstanceState[object], uses: list[SessionUse]) -> dict[str, list[object]]:
+def _collections_to_keep(state: InstanceState[object], uses: list[SessionUse]) -> dict[str, list[object]]:
+    """Return the members of the collections that have a filter, or that the attempt cannot have shortened."""
     written = {name for use in uses for name in use.written.get(state, ())}
-    names = {one.key for one in state.mapper.relationships if one.uselist} & state.unmodified
-    return {name: [*collection_adapter(state.dict[name])] for name in names - written if name in state.dict}
+    changed_tables = {name for use in uses for name in use.changed_tables}
+    unwritten = state.unmodified.intersection(state.dict) - written
+    members = {}
+    for name, relationship in state.mapper.relationships.items():
+        if not relationship.uselist or name not in unwritten:
+            continue
+        tables = {column.table.description.lower() for column in relationship.remote_side}
+        if tables.isdisjoint(changed_tables) or private.has_load_criteria(state):
+            members[name] = [*collection_adapter(state.dict[name])]
+    return members
 
 
 def _keep_filter(instance: object, name: str, keys: set[object]) -> None:
