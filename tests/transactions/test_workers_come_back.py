@@ -39,7 +39,7 @@ async def proxied(site):
 
 @asynccontextmanager
 async def running(site, handler, components, proxy):
-    broker = site.with_options(command_timeout=1, lease=3)
+    broker = site.with_options(command_timeout=2, lease=6)
     async with App(handler, broker=broker, components=components).running() as app:
         try:
             yield app
@@ -151,7 +151,7 @@ async def test_the_health_check_of_djangos_pool_is_half_open(site):
 @on("postgres")
 @pytest.mark.parametrize("kind", ["async session", pytest.param("session", marks=pytest.mark.repetition)])
 async def test_a_listener_is_ended_if_it_is_silent_and_not_if_it_is_long(site, kind):
-    statements = ["select 'silence'", "select pg_sleep(2.5)"]
+    statements = ["select 'silence'", "select pg_sleep(4.5)"]
     answered = []
 
     def listener(connection, *_):
@@ -170,7 +170,7 @@ async def test_a_listener_is_ended_if_it_is_silent_and_not_if_it_is_long(site, k
         proxy.forget(at=b"silence")
         await send_order(site)
         await eventually(site.sales)
-    assert answered == ["select pg_sleep(2.5)"]
+    assert answered == ["select pg_sleep(4.5)"]
 
 
 @on("mysql")
@@ -194,7 +194,7 @@ async def test_a_hook_of_django_is_ended_if_it_is_silent_and_not_if_it_is_long(s
 
     async def work(n, access):
         def hook():
-            access.db.cursor().execute("select 'silence'" if n == 1 else "select pg_sleep(2.5)")
+            access.db.cursor().execute("select 'silence'" if n == 1 else "select pg_sleep(4.5)")
             answered.append(n)
 
         transaction.on_commit(hook, access.db.alias)
@@ -259,7 +259,7 @@ async def test_behind_a_pooler_a_silent_connection_is_ended_and_a_long_statement
     async def work(n, access):
         calls.append(n)
         await write(n, access)
-        await access.execute("select 'silence'" if len(calls) == 1 else "select pg_sleep(2.5)")
+        await access.execute("select 'silence'" if len(calls) == 1 else "select pg_sleep(4.5)")
 
     with pgbouncer(site.server, mode) as pooler:
         async with (
@@ -286,7 +286,7 @@ async def test_under_another_role_a_vanished_session_is_left_and_a_long_statemen
             pid = access.db.connection().exec_driver_sql("select pg_backend_pid()").scalar()
             proxy.forget()
             admin.sql(vanish.format(pid))
-        await access.execute("select pg_sleep(2.5)")
+        await access.execute("select pg_sleep(4.5)")
 
     admin = by_way_of(site, site.server.as_superuser())
     with ExitStack() as stack:
