@@ -120,6 +120,7 @@ def memory() -> int:
 async def main() -> None:
     async with App(query, broker="memory://").running() as app:
         await burst(app)
+        gc.freeze()  # after a long collection, the report of the watchdog would take memory
         tracemalloc.start()
         first = await burst(app)
         before = memory()

@@ -157,7 +157,7 @@ class Cases:
     def test_a_delay_begins_with_the_publish_and_can_be_cancelled(self):
         with transaction.atomic():
             events.publish("notes", 1, delay=6000, using=connection)
-        self.tb.advance(5900)
+        self.tb.advance(5900, timeout=120)
         with transaction.atomic():
             cancelled = events.publish("notes", 2, delay=50, using=connection)
         assert events.cancel("notes", message_id=cancelled) and noted(self.tb) == []

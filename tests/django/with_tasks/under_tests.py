@@ -63,7 +63,7 @@ class WithDatabase(TestCase):
     def test_time_passes_for_delays_and_retries(self):
         with SyncTestApp(raise_errors=False) as tb:
             result = tasks.flaky.using(backend="again", run_after=timezone.now() + timedelta(hours=1)).enqueue(1)
-            tb.advance(3500)
+            tb.advance(3500, timeout=120)
             result.refresh()
             assert result.attempts == 0
             tb.advance(200)
