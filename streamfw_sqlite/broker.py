@@ -142,6 +142,9 @@ class SqliteBroker(CallerTransactions, OutboxSources, RoutesTables, Broker):
         """See `Broker.address`."""
         return f"sqlite:///{quote(self.path, errors='surrogateescape')}"
 
+    def _has_one_writer(self) -> bool:
+        return True
+
     def missing_data(self) -> str | None:
         """Return the path if the file does not exist yet. Commands that only look stop then."""
         return None if os.path.lexists(self.path) else self.path
