@@ -10,6 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, suppress
 from functools import partial
+from operator import itemgetter
 from typing import NamedTuple
 
 from dishka import Provider, Scope, make_async_container, provide
@@ -119,7 +120,10 @@ class Service:
             session.info.setdefault("events", []).append((n, self.calls[n], account.id, account.balance))
 
     def _tell(self, session):
-        for n, call, *change in session.info.pop("events", []):
+        """Tell a commit's events by account. A retry's `get` can find its object in the session, and then causes no
+        autoflush. So the order of different accounts depends on the worker that gets the retry."""
+        by_account = sorted(session.info.pop("events", []), key=itemgetter(2))
+        for n, call, *change in by_account:
             self.told[n, call].append(change)
 
     def blocking(self, function, *args):

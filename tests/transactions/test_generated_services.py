@@ -37,10 +37,12 @@ async def results(site, service, kind, components, **options):
     return found
 
 
-async def check(site, kind, way, delays, count):
+async def check(site, kind, way, delays, count, own_sessions=False):
     programs = [generated(f"{SEED} {site.name} {kind} {way} {delays}", n) for n in range(count)]
     isolation = {"isolation_level": "READ COMMITTED"} if site.name == "mysql" else {}  # all sessions share one snapshot
     shares_sessions = kind == "async" or not delays  # a delayed listener must not meet the thread's next message
+    if own_sessions:
+        shares_sessions = False
     pool = AsyncAdaptedQueuePool if kind == "async" else QueuePool
     async with maker_of(site, kind != "async", poolclass=pool, max_overflow=-1, **isolation) as maker:
         apart = Service(programs, maker.kw["bind"], False, shares_sessions)
@@ -67,6 +69,13 @@ async def check(site, kind, way, delays, count):
 @pytest.mark.parametrize(("site", "kind", "way", "delays"), CELLS[::7], indirect=["site"])
 async def test_a_slice(site, kind, way, delays):
     await check(site, kind, way, delays, 20)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("site", ["mysql"], indirect=True)
+async def test_a_retry_is_the_next_user_of_its_session(site):
+    """With a session per worker, that happens only by chance."""
+    await check(site, "async", "plain", False, 20, own_sessions=True)
 
 
 @pytest.mark.repetition
