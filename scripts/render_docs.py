@@ -83,7 +83,8 @@ export STREAMFW_SUBSCRIBERS__SHIP__WORKERS=8
 
 Subscribers and publishes use the broker called `default` unless they name another. **Without a URL, that broker is
 `memory://`**, whose messages are lost with the process, and the app warns. A second broker is one more table, such as
-`[brokers.db]` for a [store](../databases/store.md). In a Django project, [`django://`](../django/databases.md) names
+`[brokers.db]` for a [store](../databases/store.md). In a Django project,
+[`django://`](../django/settings-and-commands.md#djangos-database-as-the-broker) names
 its database.
 
 - Arguments of `App` override the environment, and the environment overrides the file.

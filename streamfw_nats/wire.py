@@ -270,7 +270,7 @@ class Wire:
             advice = "if it has a private inbox, set inbox_prefix=; " if is_inbox else ""
             return Forbidden(
                 f"{self.server}: the user may not {verb} to {subject.decode()}; "
-                f"{advice}docs/brokers/nats-operation.md lists the rights"
+                f"{advice}docs/brokers/nats.md lists the rights"
             )
 
         asked = [

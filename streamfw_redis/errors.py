@@ -84,7 +84,7 @@ _FOR_NOW: Final = {
 }
 _NO_RIGHT: Final = "^NOPERM|user executing the script|ACL failure"
 _PERMANENT: Final = {
-    _NO_RIGHT: "; docs/brokers/redis-operation.md lists the permissions that streamfw needs",
+    _NO_RIGHT: "; docs/brokers/redis.md lists the permissions that streamfw needs",
     "^WRONGTYPE": "; a name is the key of its stream, so use another name or another database",
     "^ERR unknown (sub)?command|Unknown Redis command": "; Redis 7.0 or later is needed, with its commands' own names",
     "^(ERR )?CROSSSLOT": f"; {_BEHIND_PROXY}",

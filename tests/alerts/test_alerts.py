@@ -152,7 +152,7 @@ def test_the_command_prints_rules_that_promtool_accepts(tmp_path, capsys):
 
 def test_each_alert_has_both_cases_and_a_row_in_the_manual():
     assert {case[:2] for case in CASES} == {(name, fires) for name in RULES for fires in (True, False)}
-    page = (Path(__file__).parents[2] / "docs/operating/alerts.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/operating/metrics.md").read_text()
     rows = re.findall(r"^\| `Streamfw(\w+)` \| (\w+) \|", page, re.MULTILINE)
     assert rows == [(name, rule["labels"]["severity"]) for name, rule in RULES.items()]
 

@@ -11,7 +11,7 @@ import pytest
 
 from tests.newcomer.blocks import ROOT, Page
 
-PAGE = ROOT / "docs/how-to/server-sent-events.md"
+PAGE = ROOT / "docs/handlers/broadcast.md"
 
 
 @pytest.mark.slow

@@ -51,7 +51,7 @@ class Servers:
         return streams and self.consumers() == sorted(durable_of(NAME, group) for group in GROUPS)
 
     def all_groups_have_caught_up(self):
-        """Until that has happened, a restart of NATS before 2.9.16 can lose messages; see nats-operation.md."""
+        """Until that has happened, a restart of NATS before 2.9.16 can lose messages; see nats.md."""
         states = [self._server.api(f"CONSUMER.INFO.{self.stream()}.{name}") for name in self.consumers()]
         return all(state["ack_floor"]["stream_seq"] and not state["num_ack_pending"] for state in states)
 

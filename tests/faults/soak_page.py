@@ -49,8 +49,8 @@ process which handled the message was killed, was suspended or lost a lease at a
   process meanwhile.
 - On a busy machine, recovery on RabbitMQ can take 18 s, where `rabbit-cuts` allows 5 s. So that suite runs alone.
 - A restart of NATS before 2.9.16 can
-  [lose a new group's messages](../../brokers/nats-operation.md#servers-before-2916). The suite avoids that case.
-- A [cluster](../../brokers/nats-operation.md#clusters) of NATS 2.9.10 can stall after a node is killed, or stop
+  [lose a new group's messages](../../brokers/nats.md#servers-before-2916). The suite avoids that case.
+- A [cluster](../../brokers/nats.md#clusters) of NATS 2.9.10 can stall after a node is killed, or stop
   counting messages that a group has not handled. It has also repeated messages outside the time that the suite allows
   for a killed node. The causes are unknown. Use NATS 2.15.
 - A start that reads the write-ahead log hung once after it was cancelled, on the lowest allowed versions of our

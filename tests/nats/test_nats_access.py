@@ -189,7 +189,7 @@ async def test_replicas_need_a_cluster(own_nats):
 
 
 def rights_of_the_manual():
-    page = (Path(__file__).parents[2] / "docs/brokers/nats-operation.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/brokers/nats.md").read_text()
     block = re.search(r"```text\n(permissions.*?)```", page, re.DOTALL)[1]
     return {verb: re.findall(r'"(.*?)"', names) for verb, names in re.findall(r"(\w+): \[(.*?)\]", block, re.DOTALL)}
 

@@ -226,7 +226,7 @@ async def test_the_first_publishes_of_many_processes_are_all_kept(own_nats):
     async with member_of(broker_of(own_nats)) as member:
         await member.acknowledge(await member.take(8))
     assert own_nats.api(f"CONSUMER.NAMES.{STREAM}")["consumers"] == [GROUP]
-    group = own_nats.api(f"CONSUMER.INFO.{STREAM}.{GROUP}")  # the stream may keep them; see nats-operation.md
+    group = own_nats.api(f"CONSUMER.INFO.{STREAM}.{GROUP}")  # the stream may keep them; see nats.md
     assert (group["ack_floor"]["stream_seq"], group["num_ack_pending"]) == (8, 0)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import importlib
 import os
 import re
@@ -27,7 +28,7 @@ from streamfw import App, subscriber
 from streamfw.app.deadline import GRACE
 from streamfw.config.settings import Settings
 from streamfw.testing import TestApp
-from tests.helpers import eventually_blocking
+from tests.helpers import PATIENCE, eventually_blocking
 from tests.services.postgres import Postgres
 
 from .blocks import ROOT, Page
@@ -39,13 +40,13 @@ HERE = Path()
 
 
 def written(name: str) -> Page:
-    page = Page(ROOT / "docs" / "how-to" / f"{name}.md")
+    page = Page(ROOT / "docs" / f"{name}.md")
     page.write(HERE)
     return page
 
 
-def module_of(name: str) -> ModuleType:
-    stem = Path(written(name).titles()[0]).stem
+def module_of(name: str, stem: str) -> ModuleType:
+    written(name)
     sys.modules.pop(stem, None)
     return importlib.import_module(stem)
 
@@ -62,7 +63,8 @@ def sql(statement: str) -> list[tuple[object, ...]]:
 async def test_a_publish_commits_with_the_session(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(URL, "sqlite:///shop.db")
     sql("create table sale (id integer primary key)")
-    orders, engine = module_of("publish-in-a-transaction"), create_async_engine("sqlite+aiosqlite:///shop.db")
+    orders = module_of("how-to/publish-in-a-transaction", "orders")
+    engine = create_async_engine("sqlite+aiosqlite:///shop.db")
     async with AsyncSession(engine) as session:
         await orders.place(session, 1)
     await engine.dispose()
@@ -70,25 +72,31 @@ async def test_a_publish_commits_with_the_session(monkeypatch: pytest.MonkeyPatc
 
 
 async def test_an_error_that_no_retry_mends_is_a_dead_letter_at_once() -> None:
-    async with TestApp(module_of("retry").app, raise_errors=False) as tb:
+    async with TestApp(module_of("how-to/retry", "payments").app, raise_errors=False) as tb:
         await tb.publish("payments", -1)
         await tb.settle()
         assert [one.message.attempt for one in tb.dead_letters("payments")] == [1]
 
 
 async def test_the_schedule_fires() -> None:
-    async with TestApp(module_of("schedule").app) as tb:
+    async with TestApp(module_of("jobs/schedules", "shop").app) as tb:
         await tb.advance(600)
         tb.assert_acked("clean", times=2)
 
 
-def test_the_script_prints_the_result_of_its_job() -> None:
-    written("follow-a-job")
-    assert "2026.pdf" in python("follow.py", **{URL: "sqlite:///shop.db"})
+async def test_a_view_gets_the_result_of_its_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(URL, "sqlite:///shop.db")
+    exports = module_of("jobs/results", "exports")
+    view = "from views import *; print(download(start_export(3)))"
+    async with exports.app.running():
+        assert "report.pdf" in await asyncio.to_thread(python, "-c", view, **{URL: "sqlite:///shop.db"})
+        job = await exports.app.publish("exports", 3)
+        assert await exports.jobs.result(job, str, timeout=PATIENCE) == "report.pdf"
+        assert (await exports.jobs.get(job)).state == "done"
 
 
 async def test_a_large_customer_delays_no_other() -> None:
-    async with TestApp(module_of("rate-limit").app) as tb:
+    async with TestApp(App(module_of("handlers/rate-and-concurrency-limits", "crm").sync)) as tb:
         for customer in ["large"] * 25 + ["small"]:
             await tb.publish("sync", customer, key=customer)
         await tb.settle()
@@ -98,7 +106,7 @@ async def test_a_large_customer_delays_no_other() -> None:
 
 
 async def test_a_repeated_webhook_is_handled_once() -> None:
-    once = module_of("duplicates")
+    once = module_of("how-to/duplicates", "once")
     sql("create table sale (id integer)")
     app = App(once.sell, once.mail, once.hook, broker="sqlite:///shop.db")
     async with TestApp(app, live=True, timeout=60) as tb:
@@ -126,7 +134,7 @@ async def test_alembic_keeps_our_tables_on_sqlite() -> None:
     async with App(broker="sqlite:///shop.db").running():
         pass
     assert "streamfw_message" in dropped_by_alembic("sqlite:///shop.db", None)
-    assert dropped_by_alembic("sqlite:///shop.db", module_of("alembic").include_name) == {"obsolete"}
+    assert dropped_by_alembic("sqlite:///shop.db", module_of("operating/running", "env").include_name) == {"obsolete"}
 
 
 @pytest.mark.postgres
@@ -136,12 +144,12 @@ def test_alembic_keeps_our_tables_on_postgres(database: Postgres) -> None:
     url = re.sub(r"^\w+", "postgresql+psycopg", database.dsn)
     assert dropped_by_alembic(url, None) == {"obsolete"}
     assert "message" in dropped_by_alembic(url, None, schemas=True)
-    assert dropped_by_alembic(url, module_of("alembic").include_name, schemas=True) == {"obsolete"}
+    assert dropped_by_alembic(url, module_of("operating/running", "env").include_name, schemas=True) == {"obsolete"}
 
 
 @pytest.mark.slow
 def test_dotenv_configures_a_command() -> None:
-    written("env-files")
+    written("operating/running")
     shutil.copy(ROOT / "examples/deploy/shop.py", HERE)
     assert "shop.db" in python("-m", "dotenv", "run", "--", sys.executable, "-m", "streamfw.cli", "check", "shop:app")
     Path("shop.py").write_text(f"import dotenv\ndotenv.load_dotenv()\n{Path('shop.py').read_text()}")
@@ -205,7 +213,7 @@ asyncio.run(main())
 
 @pytest.mark.slow
 def test_sentry_gets_failures_and_dead_letters() -> None:
-    written("sentry")
+    written("how-to/sentry")
     python("-c", WITH_SENTRY, SENTRY_DSN="")
 
 
@@ -213,7 +221,7 @@ def test_sentry_gets_failures_and_dead_letters() -> None:
 @pytest.mark.postgres
 def test_the_pod_starts_answers_its_probes_and_drains(database: Postgres) -> None:
     """No cluster runs here. The commands of the manifest do, with the variables that Kubernetes sets."""
-    pod = yaml.safe_load(written("kubernetes").file("worker.yaml"))["spec"]["template"]["spec"]
+    pod = yaml.safe_load(written("operating/running").file("worker.yaml"))["spec"]["template"]["spec"]
     [migrate], [worker], port = pod["initContainers"], pod["containers"], free_port()
     assert pod["terminationGracePeriodSeconds"] == Settings().drain_timeout + 45 > Settings().drain_timeout + GRACE
     shutil.copy(ROOT / "examples/deploy/shop.py", HERE)

@@ -35,10 +35,9 @@ def test_links(page):
     assert [link for link in links(page) if not exists(*link)] == []
 
 
-def test_every_page_is_linked_from_the_readme_or_from_the_index_of_its_folder():
+def test_every_page_is_linked_from_the_readme_or_from_the_contents():
     direct = {target for target, _ in links(ROOT / "README.md")}
-    indexes = direct & set(ROOT.glob("docs/*/README.md"))
-    listed = {target for index in indexes for target, _ in links(index)}
+    listed = {target for target, _ in links(ROOT / "docs/contents.md")}
     assert set(ROOT.glob("docs/**/*.md")) - direct - listed == set()
 
 

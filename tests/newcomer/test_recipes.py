@@ -1,9 +1,7 @@
 """The pages on anyio, tenants, users' schedules, requests and outcomes do what they say."""
 
 import asyncio
-import importlib
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Annotated
 
 import anyio
@@ -15,7 +13,6 @@ from streamfw.errors import ReplyTimeout
 from streamfw.testing import TestApp
 from tests.helpers import eventually
 
-from .blocks import ROOT, Page
 from .stores import STORES, engine_of, url_of
 from .test_docs import empty_directory  # noqa: F401
 from .test_how_to import module_of
@@ -24,7 +21,7 @@ pytestmark = pytest.mark.usefixtures("empty_directory")
 
 
 async def test_a_cancel_scope_fails_only_its_own_message():
-    async with TestApp(App(module_of("anyio").ship), raise_errors=False) as tb:
+    async with TestApp(App(module_of("handlers/subscribers", "shop").ship), raise_errors=False) as tb:
         await tb.publish("orders", 3600)
         await tb.publish("orders", 0)
         await tb.advance(60)
@@ -52,7 +49,7 @@ async def test_a_shield_holds_against_fail_after_but_not_against_our_timeout(our
 
 
 async def test_each_message_passes_on_its_own_tenant():
-    tenants = module_of("tenant")
+    tenants = module_of("handlers/middleware", "tenants")
     arrived = {}
 
     @subscriber("orders", publishes="paid", workers=2)
@@ -90,7 +87,7 @@ async def test_each_message_passes_on_its_own_tenant():
 
 @pytest.mark.parametrize("store", STORES)
 async def test_a_users_schedule_is_published_once_when_it_is_due(request, migrated, store):
-    reports = module_of("user-schedules")
+    reports = module_of("jobs/schedules", "reports")
     url = url_of(request, store)
     due = reports.Report(cron="0 3 29 2 *", zone="Europe/Berlin")
     due.plan(datetime(2020, 1, 1, tzinfo=UTC))
@@ -153,10 +150,10 @@ async def test_a_rule_ends_a_message_before_its_last_attempt():
     assert seen == [False]
 
 
-async def test_the_batch_of_the_page_on_outcomes():
-    Page(ROOT / "docs/handlers/outcomes.md").write(Path())
-    prices = importlib.import_module("prices")
-    app = App(prices.check, middleware=[prices.logged])
+async def test_a_batch_ends_its_messages_differently_behind_middleware():
+    prices = module_of("handlers/batches", "prices")
+    logs = module_of("handlers/outcomes", "logs")
+    app = App(prices.check, middleware=[logs.logged])
     async with TestApp(app) as tb:
         await app.publish_many("prices", [3, -1, 5])
         await tb.settle()

@@ -123,6 +123,6 @@ def relay(app, url, *aliases, **options):
     ],
 )
 def test_which_relays_send_the_messages_of_the_app_web(url, has_relay, relays, senders):
-    """The rules of docs/databases/outbox-addresses.md. The URLs are only compared."""
+    """The rules of docs/databases/outbox.md. The URLs are only compared."""
     origin = Origin("web", *spelt([url]), relays=has_relay)
     assert owners_of(origin, relays) == [relays[index] for index in senders]

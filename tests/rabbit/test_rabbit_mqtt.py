@@ -50,7 +50,7 @@ async def test_the_page_of_the_manual(node, port, monkeypatch):
     monkeypatch.setenv(URL, node.facts.url)
     recorded = []
     page = {"print": lambda *reading: recorded.append(reading)}
-    exec(Page(ROOT / "docs/how-to/mqtt.md").file("sensors.py"), page)
+    exec(Page(ROOT / "docs/how-to/other-clients.md").file("sensors.py"), page)
     with device_of(node, port) as device:
         await report(device, [-1])  # before the queue exists
         async with page["app"].running():

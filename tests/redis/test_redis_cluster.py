@@ -116,7 +116,7 @@ async def test_a_password_that_cannot_be_read_any_more_is_reported(cluster, tmp_
 
 @pytest.mark.parametrize("name", ["orders", "{other}orders"])
 async def test_a_service_with_the_documented_permissions(cluster, name):
-    page = (Path(__file__).parents[2] / "docs/brokers/redis-operation.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/brokers/redis.md").read_text()
     rule = re.findall(r"^ACL SETUSER .*", page, re.M)[1].replace("orders", name)
     for command in (("FLUSHALL",), ("ACL", "DELUSER", "shop"), rule.split()):
         cluster.ask_all(*command)

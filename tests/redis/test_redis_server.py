@@ -256,7 +256,7 @@ async def test_a_server_without_the_command_config(services_directory):
 
 
 async def test_the_documented_permissions_are_enough(own_redis, client):
-    page = (Path(__file__).parents[2] / "docs/brokers/redis-operation.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/brokers/redis.md").read_text()
     client.execute_command(*re.search(r"^ACL SETUSER .*", page, re.M)[0].split())
     app = App(name="shop", broker=RedisBroker(f"redis://shop:PASSWORD@127.0.0.1:{own_redis.port}", poll=0.05))
     seen = []

@@ -95,7 +95,7 @@ def test_check_warns_without_creating_the_file(file, mounts, monkeypatch):
 
 
 async def test_the_manuals_backup_ends_on_a_busy_file_and_can_be_restored(file, monkeypatch):
-    page = (Path(__file__).parents[2] / "docs/brokers/sqlite-operation.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/brokers/sqlite.md").read_text()
     backup, remove, copy = map(shlex.split, re.findall(r"^\$ (.*)", page.partition("## Backups")[2], re.MULTILINE))
     monkeypatch.chdir(file.path.parent)
     commits = 0

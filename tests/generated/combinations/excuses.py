@@ -78,7 +78,7 @@ def settles_in_its_transaction(case):
 
 
 def was_rolled_back(ledger, item, run):
-    """databases/shared-commits.md: this success was undone before the item's next one."""
+    """databases/transactions.md: this success was undone before the item's next one."""
     undone = ledger.by_item("rolled back", run.group).get(item)
     if not undone:
         return False
@@ -324,7 +324,7 @@ def _cause_of_repeat(case, ledger, item, earlier, later, used):
         return "its shared transaction was rolled back"
     if (
         case.transaction != "none" and earlier.group == MAIN
-    ):  # cancellation.md: the other messages of the batch come again
+    ):  # results.md: the other messages of the batch come again
         records = ledger.by_item("record")
         if any(records[one][-1].text == "cancelled" for one in earlier.items if one != item and one in records):
             return "a job of its transactional batch was cancelled"

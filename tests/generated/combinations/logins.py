@@ -31,7 +31,7 @@ def on_rabbit(vhost, site):
 
 
 def on_redis(url, site):
-    """brokers/redis-operation.md, "Rights". Return the URLs of the service and of the neighbour."""
+    """brokers/redis.md, "Rights". Return the URLs of the service and of the neighbour."""
     urls = []
     with redis.Redis.from_url(url, socket_timeout=60) as client:
         for role, names in _names(site).items():

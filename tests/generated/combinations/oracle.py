@@ -180,7 +180,7 @@ def effects_happen_once(case, ledger):
 
 def held_by_failures(case, ledger):
     """Return the keys that may wait for the failing one."""
-    if case.in_kafka:  # brokers/kafka-transactions.md: the transactions of a partition run one after another
+    if case.in_kafka:  # brokers/kafka.md: the transactions of a partition run one after another
         return {item.key for item in ledger.by_item("committed")}
     # handlers/batches.md: a transactional batch fails together
     failed = [{item.key for item in entry.items} for entry in ledger.of("failed")]
@@ -234,7 +234,7 @@ def _either_outlasted(case, ledger, one, call):
 
 def can_saturate(case):
     """Return whether `RUNNING` handlers of different keys can run at once. SQLite has one writer, and
-    kafka-transactions.md says that the transactions of a partition run one after another."""
+    kafka.md says that the transactions of a partition run one after another."""
     return case.limit in ("running", "key") and case.workers == "8" and not (case.in_sqlite or case.in_kafka)
 
 
