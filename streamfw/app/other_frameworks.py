@@ -19,9 +19,10 @@ _REMEDIES: Final = {
     "consumer handler": 'mark the function with @app.subscriber("a name")',
     "every cron periodic": "mark the function with @every(..) or @cron(..) from streamfw, and give it to App(..)",
     "middleware add_middleware": "give middleware to the app, as in App(.., middleware=[timed])",
-    "send send_task enqueue": 'write await app.publish("a name", payload), or use SyncApp(app) in blocking code',
+    "send send_task enqueue": 'await app.publish("a name", payload), or use SyncApp(app, subscribe=False).publish(..)',
     "publish_batch": 'write await app.publish_many("a name", payloads)',
-    "start startup connect": "write `async with app.running():`, or app.run() as the whole program",
+    "start startup": "write `async with app.running():`, or app.run() as the whole program",
+    "connect": "write `async with app.running(subscribe=False):` to publish, or app.run() to run the handlers",
     "stop close shutdown": "the app drains at the end of `async with app.running():`, and app.run() drains on SIGTERM",
 }
 

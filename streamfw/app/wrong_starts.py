@@ -21,7 +21,8 @@ _IN_WEB_APP: Final = "write FastAPI(lifespan=lifespan(app)), with `lifespan` fro
 _NO_LIFESPAN: Final = f"app.running is not the lifespan of a web application: {_IN_WEB_APP}"
 _REMEDIES: Final = (
     "in `async def`, write `async with app.running():`. Without an event loop, app.run() runs the handlers until a "
-    "signal, and SyncApp(app) from streamfw.integrations.sync publishes"
+    "signal, and SyncApp(app) from streamfw.integrations.sync publishes. In a program that only publishes, give "
+    "running() or SyncApp() the argument subscribe=False, so that it starts no handler"
 )
 NO_CONTEXT: Final = f"an App is not a context manager: {_REMEDIES}"
 NO_WEB_APP: Final = (
@@ -67,7 +68,7 @@ class Running(Generic[A]):
         def __getattr__(self, name):
             raise AttributeError(
                 f"app.running() has no attribute {name!r}, because it is not the app and has not started it: write "
-                "`async with app.running():`, and use the app in that block"
+                "`async with app.running():`, and use the app in that block. With subscribe=False, it starts no handler"
             )
 
 

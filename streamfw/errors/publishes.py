@@ -11,6 +11,7 @@ from streamfw.errors import BrokerError, Duplicate, PublishError, Rejected, Unsu
 
 __all__ = [
     "CALLER_REPORTS",
+    "WHILE_RUNNING",
     "TransactionFailed",
     "caused",
     "is_final",
@@ -19,6 +20,10 @@ __all__ = [
     "reported_by_caller",
 ]
 
+WHILE_RUNNING: Final = (
+    "in a handler, or inside `async with app.running(subscribe=False):`, which connects and starts no handler"
+)
+"""Where a call that needs a connection works. A script may have imported the app of a worker."""
 CALLER_REPORTS: Final = ContextVar("streamfw_caller_reports", default=False)
 
 

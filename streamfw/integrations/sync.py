@@ -11,9 +11,8 @@ import asyncio
 import atexit
 import os
 import time
-from collections.abc import Callable, Coroutine, Generator, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from concurrent.futures import CancelledError
-from contextlib import contextmanager, nullcontext
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, Unpack, cast, overload
@@ -309,7 +308,7 @@ class SyncApp:
             return advice
         return (
             f"{advice}. A program that is async throughout needs no SyncApp: it writes `await {awaited}(..)` inside "
-            "`async with app.running():`, or runs the app with FastAPI(lifespan=lifespan(app))"
+            "`async with app.running(subscribe=False):`, or runs the app with FastAPI(lifespan=lifespan(app))"
         )
 
     def _copy_for_tests(self) -> App | None:
@@ -394,11 +393,11 @@ class SyncApp:
             loop, stop = asyncio.get_running_loop(), asyncio.Event()
             if self.app.settings.wait is None:
                 self.app.settings.wait = self._wait
-            with nullcontext() if self._subscribes() else _only_publishing(self.app):
-                async with self.app.running(on_failure=lambda error: None):  # it is logged, and publishing works on
-                    self._stop = partial(loop.call_soon_threadsafe, stop.set)
-                    began.append(loop)
-                    await stop.wait()
+            # A failure is logged, and publishing works on.
+            async with self.app.running(subscribe=self._subscribes(), on_failure=lambda error: None):
+                self._stop = partial(loop.call_soon_threadsafe, stop.set)
+                began.append(loop)
+                await stop.wait()
 
         def main() -> None:
             try:
@@ -420,21 +419,8 @@ class SyncApp:
     if not TYPE_CHECKING:  # as in `App`, there are no methods for the exit
         __enter__ = __aenter__ = Refusal(
             "a SyncApp needs no `with`: its first call starts the app, and close() or the end of the process ends it. "
-            "Async code writes `async with app.running():` instead"
+            "Async code writes `async with app.running():` instead, with subscribe=False if it only publishes"
         )
-
-
-@contextmanager
-def _only_publishing(app: App) -> Generator[None, None, None]:
-    """Within the context, `app` has neither subscribers nor a lifespan."""
-    settings, only, lifespan = app.settings, app.settings.only, app._lifespan
-    settings.only, app._lifespan = [], None
-    app._changed()
-    try:
-        yield
-    finally:
-        settings.only, app._lifespan = only, lifespan
-        app._changed()
 
 
 def _owners(app: App) -> list[object]:

@@ -15,6 +15,7 @@ from streamfw.brokerkit.store.naming import APP_STORE, SET_STORE, store_named
 from streamfw.component import Component, ComponentUse
 from streamfw.contracts.store.jobs import JobStore
 from streamfw.errors import NotRunning
+from streamfw.errors.publishes import WHILE_RUNNING
 from streamfw.orm.escapes import note_effect, note_using
 from streamfw.util.conversions import id_text
 from streamfw.vocabulary.declaration import declarations
@@ -115,8 +116,8 @@ class Jobs(Component):
         if alone and keepers:
             return (running or keepers)[-1]
         raise NotRunning(
-            "no app with these Jobs runs in this event loop: give it components=[jobs], and ask inside app.running() "
-            "or a handler. Code that blocks uses SyncApp(app).jobs"
+            f"no app with these Jobs runs in this event loop: give it components=[jobs], and ask {WHILE_RUNNING}. "
+            "Code that blocks uses SyncApp(app, subscribe=False).jobs"
         )
 
     async def get(self, id: str | int | UUID, *, using: object = None) -> Job | None:

@@ -19,6 +19,7 @@ from streamfw.brokerkit.store.caller_unit import CallerUnit, ComingJob
 from streamfw.contracts.store.few_connections import own_transaction
 from streamfw.contracts.store.jobs import JobStore, Record, Records
 from streamfw.errors import BrokerError, NotRunning, OutcomeUnknown, Rejected
+from streamfw.errors.publishes import WHILE_RUNNING
 from streamfw.message import JOB, Outgoing, Placed
 from streamfw.outbox.outbox import Outbox
 from streamfw.outbox.unit import OutboxUnit
@@ -149,7 +150,7 @@ class Sender:
     def connection(self) -> Connection:
         """The connection to the store. Raises `NotRunning`."""
         if self._connection is None:
-            raise NotRunning(f"the store of jobs, {self.store!r}, is not connected: publish inside app.running()")
+            raise NotRunning(f"the store of jobs, {self.store!r}, is not connected: publish {WHILE_RUNNING}")
         return self._connection
 
     def records(self, connection: Connection, unit: UnitOfWork | None = None) -> Records:
