@@ -134,12 +134,15 @@ docs: .venv/.docs
 schema: .venv/.test
 	$(PY) scripts/render_schema.py
 
-# Renews constraints.txt for all systems and Pythons. ARGS goes to uv instead of --upgrade, as in ARGS='-P django'.
+# Renews constraints.txt for all systems and Pythons, and the pins of the benchmarks' sides.
+# ARGS goes to uv instead of --upgrade, as in ARGS='-P django'.
 PINNED_GROUPS := build test docs lint coverage fuzz soak bench pins
+COMPILE = $(PY) -m uv pip compile -q $(or $(ARGS),--upgrade) --python-version 3.11 --no-python-downloads \
+  --no-annotate --custom-compile-command 'make pins'
 pins: .venv/.pins
-	$(PY) -m uv pip compile -q $(or $(ARGS),--upgrade) --universal --python-version 3.11 --no-python-downloads \
-	  --no-annotate --custom-compile-command 'make pins' -o constraints.txt \
-	  pyproject.toml --all-extras $(PINNED_GROUPS:%=--group %)
+	$(COMPILE) --universal -o constraints.txt pyproject.toml --all-extras $(PINNED_GROUPS:%=--group %)
+	$(COMPILE) --python-platform linux -o benchmarks/sides/requirements.txt benchmarks/sides/requirements.in \
+	  pyproject.toml --extra postgres --extra kafka --extra rabbit --extra redis
 
 # A change between pinned and newest versions installs the packages again.
 $(VERSIONS):

@@ -14,6 +14,7 @@ import psutil  # type: ignore[import-untyped, unused-ignore]
 
 from benchmarks.common.jobs import fresh
 from benchmarks.common.orders import body, noop
+from benchmarks.harness import tree_cpu
 from streamfw import App, subscriber
 from streamfw.message import Outgoing, new_message_id
 from streamfw_rabbit import RabbitBroker, RabbitQueue
@@ -27,6 +28,7 @@ __all__ = [
     "PREFETCH",
     "Node",
     "acknowledged",
+    "at_rest",
     "channel",
     "emptied",
     "fill",
@@ -110,6 +112,15 @@ async def fill(node: Node, count: int) -> None:
 
 
 # -- what the server says
+
+
+async def at_rest(pid: int) -> None:
+    """Wait for up to 5 s, until the server has ended the work that the last case or the filling has left."""
+    for _ in range(50 if pid else 0):
+        before = tree_cpu(pid)
+        await asyncio.sleep(0.1)
+        if tree_cpu(pid) - before < 0.02:
+            return
 
 
 async def acknowledged(node: Node, patience: int = PATIENCE) -> None:

@@ -97,12 +97,12 @@ async def ends(bootstrap: str, topic: str) -> Mapping[TopicPartition, int]:
         return found
 
 
-async def committed(bootstrap: str, group: str) -> int:
+async def committed(bootstrap: str, group: str, topic: str = NAME) -> int:
     """How many records of the topic the group has committed, over all partitions, as the server says."""
     admin = AIOKafkaAdminClient(bootstrap_servers=bootstrap)
     await admin.start()
     try:
-        found = await admin.list_consumer_group_offsets(group, partitions=_partitions(NAME))
+        found = await admin.list_consumer_group_offsets(group, partitions=_partitions(topic))
         return sum(max(0, meta.offset) for meta in found.values())
     finally:
         await admin.close()

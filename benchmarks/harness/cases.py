@@ -39,13 +39,15 @@ class Sample(msgspec.Struct):
 
 class Window:
     """Measures between `__enter__` and `__exit__`. `server` and `clients` are pids of processes (with their
-    descendants) whose CPU counts, beside this process."""
+    descendants) whose CPU counts, beside this process unless it is only `watching`."""
 
-    def __init__(self, server: int | None = None, clients: Sequence[int] = ()) -> None:
+    def __init__(self, server: int | None = None, clients: Sequence[int] = (), *, watching: bool = False) -> None:
         self._server, self._clients = server, clients
+        self._watching = watching
 
     def __enter__(self) -> Window:
-        gc.collect()
+        if not self._watching:
+            gc.collect()
         server = self._served()
         self._began = (*self._here(), server)
         return self
@@ -55,7 +57,8 @@ class Window:
         self._ended = (*here, self._served())
 
     def _here(self) -> tuple[float, float]:
-        return time.perf_counter(), time.process_time() + sum(map(tree_cpu, self._clients))
+        own = 0.0 if self._watching else time.process_time()
+        return time.perf_counter(), own + sum(map(tree_cpu, self._clients))
 
     def _served(self) -> float:
         return tree_cpu(self._server) if self._server else 0.0

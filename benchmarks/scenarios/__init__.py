@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from benchmarks.harness import Headline
 
 _FIRST = (
+    "fastest",
     "postgres",
     "mysql",
     "sqlite",

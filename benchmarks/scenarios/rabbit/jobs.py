@@ -19,9 +19,21 @@ from pamqp import commands
 from benchmarks.common.apps import all_settled
 from benchmarks.common.jobs import fresh
 from benchmarks.common.orders import PUBLISHERS, Order, body, noop, spread
-from benchmarks.common.rabbit_queue import NAME, NOTE, OUT, PREFETCH, Node, acknowledged, channel, emptied, fill, source
+from benchmarks.common.rabbit_queue import (
+    NAME,
+    NOTE,
+    OUT,
+    PREFETCH,
+    Node,
+    acknowledged,
+    at_rest,
+    channel,
+    emptied,
+    fill,
+    source,
+)
 from benchmarks.common.source_loop import SOURCE, drain_source, open_source
-from benchmarks.harness import Sample, Window, tree_cpu
+from benchmarks.harness import Sample, Window
 from benchmarks.peers import with_faststream
 from streamfw import App, subscriber
 from streamfw.broker import Subscription
@@ -45,21 +57,12 @@ Reader: TypeAlias = Callable[[Node, int], AbstractAsyncContextManager[None]]
 
 async def reading(node: Node, pid: int, reader: Reader, count: int) -> Sample:
     await fill(node, count)
-    await _at_rest(pid)
+    await at_rest(pid)
     with _begun_by_consuming(Window(pid)) as window:
         async with reader(node, count):
             await acknowledged(node)
             window.__exit__()
     return window.sample(count)
-
-
-async def _at_rest(pid: int) -> None:
-    """Wait for up to 5 s, until the server has ended the work that the last case or the filling has left."""
-    for _ in range(50 if pid else 0):
-        before = tree_cpu(pid)
-        await asyncio.sleep(0.1)
-        if tree_cpu(pid) - before < 0.02:
-            return
 
 
 @contextmanager
@@ -136,7 +139,7 @@ Sender: TypeAlias = Callable[[Node], AbstractAsyncContextManager[Callable[[Share
 async def publishing(node: Node, pid: int, sender: Sender, count: int) -> Sample:
     bodies = [body(number, NOTE) for number in range(count)]
     await emptied(node, OUT)
-    await _at_rest(pid)
+    await at_rest(pid)
     async with sender(node) as publish:
         await spread(publish, bodies[:PUBLISHERS])
         with Window(pid) as window:

@@ -1,0 +1,48 @@
+"""streamfw on any broker."""
+
+import logging
+import os
+from collections.abc import Callable, Sequence
+
+from streamfw import App, subscriber
+from streamfw.component import Component
+
+from .work import AT_ONCE, PREFETCH, Plan, Work
+
+
+async def fill(work: Work, components: Callable[[], Sequence[Component]] = tuple) -> None:
+    plan = work.plan
+    logging.disable(logging.WARNING)  # Redis's lack of persistence is meant
+    async with App(subscribed(work), broker=plan.url, components=components()).running():
+        pass  # creates the group
+    async with App(broker=plan.url, components=components()).running() as app:
+        for chunk in work.chunks():
+            for result in await app.publish_many(plan.name, chunk):
+                if isinstance(result, Exception):
+                    raise result
+
+
+def consume(work: Work) -> None:
+    run(work.plan, subscribed(work))
+
+
+def subscribed(work: Work) -> Callable[..., object]:
+    plan = work.plan
+    if plan.is_real:
+        return subscriber(_source(plan), group=plan.group, workers=AT_ONCE, prefetch=PREFETCH)(work.handle)
+    workers = 8 if plan.url.startswith("postgres") else 1
+    return subscriber(_source(plan), group=plan.group, workers=workers)(work.handle)
+
+
+def _source(plan: Plan) -> object:
+    if not plan.url.startswith("amqp"):
+        return plan.name
+    from streamfw_rabbit import RabbitQueue
+
+    return RabbitQueue(plan.name, prefetch=PREFETCH)
+
+
+def run(plan: Plan, handler: Callable[..., object], *components: Component) -> None:
+    os.environ["STREAMFW_UVLOOP"] = str(plan.loop == "uvloop").lower()
+    os.environ["STREAMFW_LOG_LEVEL"] = "error"
+    App(handler, broker=plan.url, components=components).run()
