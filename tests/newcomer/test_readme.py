@@ -1,7 +1,8 @@
-"""The README's examples do what it says."""
+"""The README's example does what it says on each broker, and its claims agree with the recorded results."""
 
 import asyncio
 import importlib
+import json
 import os
 import re
 import sqlite3
@@ -9,75 +10,138 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
+import httpx
 import pytest
-from sqlalchemy import text
 
-from tests.helpers import PATIENCE, eventually_blocking
+from tests.faults.soak_page import GUARANTEES
+from tests.helpers import PATIENCE, eventually, eventually_blocking
+from tests.services import rabbit as rabbit_services
+from tests.services._homes import free_port
+from tests.services._rabbit_vhosts import ByControl
 
 from .blocks import ROOT, Page
-from .stores import STORES, engine_of, url_of
 from .test_docs import empty_directory  # noqa: F401
 from .walk import Walk, commands
 
-
-def test_the_example_ships_its_order(tmp_path):
-    page = Page(ROOT / "README.md")
-    page.write(tmp_path)
-    console = next(block for block in page.blocks if block.language == "console")
-    _install, export, publish, run = [line.partition("#")[0].strip() for line, _ in commands(console.code)]
-    variable, _, url = export.removeprefix("export ").partition("=")
-    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-
-    walk = Walk(tmp_path, os.environ | {"PATH": path, variable: url})
-    walk.follow(f"```console\n$ {publish}\n```\n```console background\n$ {run}\nshipping tea\n```\n")
-    assert walk.typed == [publish, run]
+README = Page(ROOT / "README.md")
+TEXT = README.path.read_text()
+ONE_SALE = [("ordered", "tea"), ("billed", "tea")]
 
 
-@pytest.mark.usefixtures("empty_directory")
-@pytest.mark.parametrize("store", STORES)
-async def test_an_order_that_arrives_twice_is_billed_once(request, migrated, monkeypatch, store):
-    url = url_of(request, store)
-    monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__URL", "sqlite:///queues.db")
-    monkeypatch.setenv("STREAMFW_BROKERS__DB__URL", url)
-    Page(ROOT / "README.md").write(Path())
-    sys.modules.pop("shop", None)
-    sys.modules.pop("billing", None)
-    billing = importlib.import_module("billing")
-    receipts = asyncio.Queue()
+def ledger(folder):
+    with closing(sqlite3.connect(folder / "shop.db", timeout=PATIENCE)) as db:
+        return db.execute("select step, item from ledger order by rowid").fetchall()
 
-    @billing.app.subscriber("receipts")
-    async def collect(order: int) -> None:
-        receipts.put_nowait(order)
 
-    async with engine_of(url) as engine, engine.connect() as db:
-        await db.execute(text("create table sale (id integer)"))
-        await db.commit()
-        async with billing.app.running() as app:
-            for order in (1, 1, 2):
-                await app.publish("orders", billing.Order(order, "tea"), message_id=str(order))
-            assert {await receipts.get(), await receipts.get()} == {1, 2}
-        assert sorted(await db.scalars(text("select id from sale"))) == [1, 2]
+class Reader(Walk):
+    """A reader who has saved the example, installed its packages and exported its variable."""
+
+    def __init__(self, folder):
+        clean = {name: value for name, value in os.environ.items() if not name.startswith("STREAMFW_")}
+        super().__init__(folder, clean | {"PATH": f"{Path(sys.executable).parent}:{clean['PATH']}"})
+        README.write(folder)
+        console = next(block for block in README.blocks if "$ export" in block.code)
+        _venv, _install, (export, _), (self.command, self.output) = commands(console.code)
+        self.variable, _, url = export.removeprefix("export ").partition("=")
+        self.environment[self.variable] = url
+
+    def run(self):
+        """Run the example until it has billed and is ready, and return its log."""
+        self.environment["STREAMFW_HTTP"] = f"127.0.0.1:{free_port()}"
+        self.follow(f"```console background\n$ {self.command}\n{self.output}\n```\n<!-- ready -->\n")
+        return (self.folder / f"{len(self.typed)}.log").read_text()
+
+    def ready(self):
+        url = f"http://{self.environment['STREAMFW_HTTP']}/health/ready"
+        eventually_blocking(lambda: httpx.get(url, timeout=PATIENCE, trust_env=False).is_success)
+
+    def change_to(self, broker, address):
+        """Follow a row of the table of brokers. Only the host and the port of its URL are replaced."""
+        url, step = re.search(rf"^\| {broker} \| `(.*?)` \| (.*) \|$", TEXT, re.M).groups()
+        self.environment[self.variable] = re.sub(r"localhost(:\d+)?", address, url)
+        for command in re.findall("`(.*?)`", step):
+            self._type(command, "")
+
+
+@pytest.fixture
+def reader(tmp_path):
+    return Reader(tmp_path)
+
+
+@pytest.fixture
+def postgres_address(own_postgres, reader):
+    """A server with an empty database `shop`, and the reader's login in the usual variables."""
+    server = own_postgres.facts
+
+    async def create_database():
+        connection = await server.connect()
+        await connection.execute("create database shop")
+        await connection.close()
+
+    asyncio.run(create_database())
+    reader.environment |= {"PGUSER": server.user, "PGPASSWORD": server.password}
+    return f"127.0.0.1:{server.port}"
+
+
+@pytest.fixture
+def kafka_address(own_kafka):
+    return own_kafka.facts.bootstrap
+
+
+@pytest.fixture
+def rabbit_address(services_directory):
+    """A new server with the default login, which the servers of other tests must not have."""
+    with rabbit_services.own(services_directory) as server:
+        ByControl(server.facts.home).create("/", "guest", "guest")
+        yield f"127.0.0.1:{server.facts.port}"
+
+
+def test_the_example_bills_its_order(reader):
+    reader.run()
+    assert ledger(reader.folder) == ONE_SALE
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("broker", ["sqlite", "redis"])
-def test_the_steps_for_billing_store_a_sale(request, tmp_path, broker):
-    Page(ROOT / "README.md").write(tmp_path)
-    readme = (ROOT / "README.md").read_text()
-    create = re.search("Run `(.*)` in `shop.db`", readme)[1]
-    variable, store, run = re.search(r"export (\w+)=(.*)\n\$ (streamfw run .*)", readme).groups()
-    publish = re.search("streamfw publish .*", readme)[0]
-    url = request.getfixturevalue("own_redis").url if broker == "redis" else "sqlite:///shop.db"
-    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+@pytest.mark.parametrize(("server", "row"), [("postgres", "Postgres"), ("kafka", "Kafka"), ("rabbit", "RabbitMQ")])
+def test_the_example_moves_to_a_broker_of_the_table(request, reader, server, row):
+    address = request.getfixturevalue(f"{server}_address")
+    reader.run()
+    reader.change_to(row, address)
+    assert address in reader.run()
+    assert ledger(reader.folder) == 2 * ONE_SALE
 
-    with closing(sqlite3.connect(tmp_path / "shop.db", timeout=PATIENCE)) as db:
 
-        class Reader(Walk):
-            def look(self):
-                eventually_blocking(lambda: db.execute("select id from sale").fetchall())
+@pytest.mark.slow
+@pytest.mark.parametrize(("server", "fixture"), [("mysql", "mysql"), ("redis", "own_redis"), ("nats", "own_nats")])
+def test_the_example_runs_on_the_other_brokers(request, reader, server, fixture):
+    reader.environment[reader.variable] = request.getfixturevalue(fixture).url
+    assert f"{server}://" in reader.run()
+    assert ledger(reader.folder) == ONE_SALE
 
-        db.execute(create)
-        reader = Reader(tmp_path, os.environ | {"PATH": path, "STREAMFW_BROKERS__DEFAULT__URL": url, variable: store})
-        start = f"```console background\n$ {run}\n... billing runs with ...\n```\n"
-        reader.follow(f"{start}```console\n$ {publish}\n```\n<!-- look -->\n")
-        assert db.execute("select id from sale").fetchall() == [(1,)]
+
+@pytest.mark.usefixtures("empty_directory")
+async def test_an_order_that_arrives_twice_is_billed_once(tmp_path, monkeypatch):
+    monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__URL", "sqlite:///queues.db")
+    README.write(tmp_path)
+    sys.modules.pop("shop", None)
+    shop = importlib.import_module("shop")
+
+    await shop.order_tea()
+    async with shop.app.running() as app:
+        await eventually(lambda: ledger(tmp_path) == ONE_SALE)
+        for item in ("milk", "milk", "rice"):
+            await app.publish("orders", item, message_id=item)
+        await eventually(lambda: ("billed", "rice") in ledger(tmp_path))
+    assert ledger(tmp_path) == [*ONE_SALE, ("billed", "milk"), ("billed", "rice")]
+
+
+def test_the_headline_of_the_fault_tests_agrees_with_their_results():
+    suites = json.loads((ROOT / "docs/project/reliability/results.json").read_text())["suites"]
+    runs = [suites[name] for names in GUARANTEES["Exactly once"].values() for name in names]
+    totals = [run["total"] for run in runs]
+    kills, messages = re.search(r"over (\d+) processes .*? over ([\d,]+) messages", TEXT).groups()
+
+    assert sum(total.get("kills", 0) for total in totals) > int(kills)
+    assert sum(total["published"] for total in totals) > int(messages.replace(",", ""))
+    assert {(total["lost"], total["duplicates"]) for total in totals} == {(0, 0)}
+    assert not any(run["failures"] for run in runs)
