@@ -35,7 +35,7 @@ async def sell(order: Order, session: AsyncSession, attempt: Annotated[int, Atte
     await app.publish("reminders", order, delay=HOUR, message_id=f"reminder-{order.id}")
     await app.publish_unique("invoices", order.customer, unique_key=order.customer, delay=HOUR)
     if order.id % 7 == 0 and attempt == 1:
-        raise ConnectionError("the bank is away")  # undoes all of the above
+        raise ConnectionError("the bank is unreachable")  # undoes all of the above
 
 
 @subscriber("parcels", transactional=True, workers=3, limit=Limit(2))

@@ -113,7 +113,7 @@ async def running_on_postgres(broker: str, description: str, ports: Sequence[int
         "STREAMFW_BROKERS__DEFAULT__SCHEMA": QUEUES,
         "STREAMFW_BROKERS__DEFAULT__AUTO_MIGRATE": "true",
         "STREAMFW_BROKERS__DEFAULT__LEASE": str(LEASE),
-        "STREAMFW_WAIT": os.environ.get("STREAMFW_WAIT", "10"),  # seconds for a server that is away at start
+        "STREAMFW_WAIT": os.environ.get("STREAMFW_WAIT", "10"),  # seconds for an unreachable server at start
     }
     os.environ.update(environment)
     async with AsyncExitStack() as stack:
@@ -136,7 +136,7 @@ async def running_on_a_file(broker: str, ports: Sequence[int]) -> AsyncIterator[
     name = f"webhooks-example-{os.urandom(4).hex()}"
     environment = {
         "STREAMFW_BROKERS__DEFAULT__URL": broker,
-        "STREAMFW_WAIT": os.environ.get("STREAMFW_WAIT", "10"),  # seconds for a server that is away at start
+        "STREAMFW_WAIT": os.environ.get("STREAMFW_WAIT", "10"),  # seconds for an unreachable server at start
         "WEBHOOKS_NAME": name,
     }
     taken_over = "at once"

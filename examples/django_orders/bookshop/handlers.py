@@ -9,7 +9,7 @@ from streamfw_postgres import Pool
 
 @subscriber("orders", transactional=True, middleware=[Inbox()], publishes="shipped")
 def ship(order: int) -> int:
-    """Run in a thread, inside `atomic()`. The update, the inbox's mark and the next message are one commit."""
+    """Run in a thread, inside `atomic()`. The update, the inbox's entry and the next message are one commit."""
     Order.objects.filter(id=order).update(shipped=True)
     return order
 
