@@ -12,6 +12,7 @@ from pathlib import Path
 
 import httpx
 import pytest
+from sqlalchemy import text
 
 from tests.faults.soak_page import GUARANTEES
 from tests.helpers import PATIENCE, eventually, eventually_blocking
@@ -20,6 +21,7 @@ from tests.services._homes import free_port
 from tests.services._rabbit_vhosts import ByControl
 
 from .blocks import ROOT, Page
+from .stores import STORES, engine_of, url_of
 from .test_docs import empty_directory  # noqa: F401
 from .walk import Walk, commands
 
@@ -120,19 +122,30 @@ def test_the_example_runs_on_the_other_brokers(request, reader, server, fixture)
 
 
 @pytest.mark.usefixtures("empty_directory")
-async def test_an_order_that_arrives_twice_is_billed_once(tmp_path, monkeypatch):
+@pytest.mark.parametrize("store", STORES)
+async def test_an_order_that_arrives_twice_is_billed_once(request, migrated, monkeypatch, tmp_path, store):
+    url = url_of(request, store)
     monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__URL", "sqlite:///queues.db")
-    README.write(tmp_path)
-    sys.modules.pop("shop", None)
-    shop = importlib.import_module("shop")
+    async with engine_of(url) as engine:
+        code = README.file("shop.py").replace('"sqlite:///shop.db"', repr(url))
+        code = code.replace("sqlite+aiosqlite:///shop.db", engine.url.render_as_string(hide_password=False))
+        (tmp_path / "shop.py").write_text(code)
+        sys.modules.pop("shop", None)
+        shop = importlib.import_module("shop")
 
-    await shop.order_tea()
-    async with shop.app.running() as app:
-        await eventually(lambda: ledger(tmp_path) == ONE_SALE)
-        for item in ("milk", "milk", "rice"):
-            await app.publish("orders", item, message_id=item)
-        await eventually(lambda: ("billed", "rice") in ledger(tmp_path))
-    assert ledger(tmp_path) == [*ONE_SALE, ("billed", "milk"), ("billed", "rice")]
+        async def billed():
+            async with engine.connect() as db:
+                return sorted(await db.scalars(text("select item from ledger where step = 'billed'")))
+
+        async def has_billed_all():
+            return set(await billed()) == {"milk", "rice", "tea"}
+
+        await shop.order_tea()
+        async with shop.app.running() as app:
+            for item in ("milk", "milk", "rice"):
+                await app.publish("orders", item, message_id=item)
+            await eventually(has_billed_all)
+        assert await billed() == ["milk", "rice", "tea"]
 
 
 def test_the_headline_of_the_fault_tests_agrees_with_their_results():

@@ -76,7 +76,7 @@ def test_the_page_says_what_happens(tmp_path: Path, database, kafka) -> None:
     servers = {"postgresql://postgres:secret@localhost/shop": database.dsn, "kafka://localhost:9092": kafka.url}
     reader = Reader(tmp_path, servers)
     reader.follow(reader.page())
-    assert reader.typed.count("streamfw run worker:app") == 5
+    assert reader.typed.count("streamfw run worker:app") == 6
     assert reader.typed[-1] == "streamfw check worker:app"
 
 
