@@ -110,8 +110,6 @@ A broker passes no keyword arguments on to its client library, and takes no exis
 Kafka, RabbitMQ and NATS always verify a server's certificate, so give a self-signed one as `ca`. A `key` must have no
 passphrase.
 
-There is no global prefix for names. Give each environment its own server, Postgres schema or RabbitMQ vhost.
-
 Several brokers share the options below. A row that begins with a list of brokers applies to those. The other rows apply
 to every broker except SQLite and memory.
 
