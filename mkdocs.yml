@@ -29,6 +29,8 @@ theme:
 plugins:
   - search:
       separator: '[\s\-,:!=\[\]()"`/]+|\.(?!\d)'
+      fields:
+        title: {boost: 10}  # with the default of 1,000, one common word in a title outweighs the whole text
   - autorefs
   - mkdocstrings:
       handlers:

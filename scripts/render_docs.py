@@ -84,10 +84,11 @@ export STREAMFW_SUBSCRIBERS__SHIP__WORKERS=8
 Subscribers and publishes use the broker called `default` unless they name another. **Without a URL, that broker is
 `memory://`**, whose messages are lost with the process, and the app warns. A second broker is one more table, such as
 `[brokers.db]` for a [store](../databases/store.md). In a Django project,
-[`django://`](../django/settings-and-commands.md#djangos-database-as-the-broker) names
-its database.
+[`django://`](../django/settings-and-commands.md#djangos-database-as-the-broker) names its database.
 
-- Arguments of `App` override the environment, and the environment overrides the file.
+- Arguments of `App` override the environment, and the environment overrides the file. The app warns if its code
+  overrides a variable's URL.
+- Values are not expanded: with `http_token = "${{TOKEN}}"`, that text is the token. Set `STREAMFW_HTTP_TOKEN` instead.
 - `STREAMFW_CONFIG` or `streamfw run --config` names another file.
 - Times are in seconds, and sizes in bytes.
 - In a variable, commas separate the items of a list.

@@ -64,6 +64,9 @@ WITH_ALL_MEMBERS = (
     "NamesQueue",
     "Routed",
 )
+NOT_IN_SEARCH = "---\nsearch:\n  exclude: true\n---\n"
+# These pages would come before the guides for everyday words, such as "retry".
+UNSEARCHED_PAGES = (DOCS / "reference/api-extensions.md", DOCS / "contents.md", ROOT / "CHANGELOG.md")
 
 
 def directive(entry: re.Match[str]) -> str:
@@ -106,7 +109,7 @@ def address(path: Path) -> str:
 
 def listing(path: Path) -> str:
     """Return a page with the code of a file, or of all source files in a folder."""
-    parts = [f"---\nsearch:\n  exclude: true\n---\n# {path.relative_to(ROOT).as_posix()}"]
+    parts = [f"{NOT_IN_SEARCH}# {path.relative_to(ROOT).as_posix()}"]
     for file in sorted(path.rglob("*")) if path.is_dir() else [path]:
         language = LANGUAGES.get(file.suffix or file.name)
         if (language or file == path) and (code := file.read_text().strip()):
@@ -146,6 +149,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
         if path.match("docs/reference/api*.md"):
             text = api_page(path.name, text)
         text = WARNING.sub(box, text)
+        if path in UNSEARCHED_PAGES:
+            text = NOT_IN_SEARCH + text
         if (file := files.get_file_from_path(address(path))) is None:
             files.append(File.generated(config, address(path), content=text))
         else:

@@ -28,7 +28,7 @@ from streamfw import App, subscriber
 from streamfw.app.deadline import GRACE
 from streamfw.config.settings import Settings
 from streamfw.testing import TestApp
-from tests.helpers import PATIENCE, eventually_blocking
+from tests.helpers import PATIENCE, eventually, eventually_blocking
 from tests.services.postgres import Postgres
 
 from .blocks import ROOT, Page
@@ -71,11 +71,66 @@ async def test_a_publish_commits_with_the_session(monkeypatch: pytest.MonkeyPatc
     assert sql("select (select count(*) from sale), count(*) from streamfw_message") == [(1, 1)]
 
 
+def test_the_app_with_joined_sessions_builds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(URL, "postgres://localhost/shop")
+    assert len(module_of("databases/joined-sessions", "shop").app.build().plans) == 1
+
+
 async def test_an_error_that_no_retry_mends_is_a_dead_letter_at_once() -> None:
     async with TestApp(module_of("how-to/retry", "payments").app, raise_errors=False) as tb:
         await tb.publish("payments", -1)
         await tb.settle()
         assert [one.message.attempt for one in tb.dead_letters("payments")] == [1]
+
+
+@pytest.mark.slow
+async def test_a_repaired_letter_reaches_only_the_group_that_failed(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv(URL, "sqlite:///shop.db")
+    billed = []
+
+    @subscriber("orders")
+    async def bill(city: str) -> None:
+        billed.append(city)
+
+    broken = module_of("how-to/retry", "shipping")
+    broken.CORRECTIONS.clear()
+    async with App(bill, name="billing").running() as billing:
+        async with TestApp(broken.app, live=True, raise_errors=False, timeout=PATIENCE) as tb:
+            await tb.publish("orders", "Berln")
+            await tb.settle()
+            tb.assert_dead_lettered("ship", times=1)
+        command = written("how-to/retry").blocks[-1].code.removeprefix("$ streamfw").split()
+        await asyncio.to_thread(python, "-m", "streamfw.cli", *command, **{URL: "sqlite:///shop.db"})
+        async with module_of("how-to/retry", "shipping").app.running():
+            await eventually(lambda: "depot 1" in capsys.readouterr().out)
+        await billing.publish("orders", "last")  # behind any second copy
+        await eventually(lambda: "last" in billed)
+    assert billed == ["Berln", "last"]
+
+
+def test_a_script_publishes_without_starting_the_worker() -> None:
+    written("handlers/publishing")
+    Path("shop.py").write_text(
+        "from streamfw import App\ndef lifespan(): raise AssertionError\napp = App(lifespan=lifespan)"
+    )
+    python("script.py", **{URL: "sqlite:///shop.db"})
+    assert sql("select count(*) from streamfw_message") == [(1,)]
+
+
+@pytest.mark.parametrize("body", ["4111 1111", {"card": "4111 1111"}, b"4111 1111"])
+async def test_the_log_has_no_bodies(body: object, caplog: pytest.LogCaptureFixture) -> None:
+    @subscriber("cards", attempts=2)
+    async def charge(card: str) -> None:
+        raise ConnectionError
+
+    caplog.set_level("DEBUG", "streamfw")
+    async with TestApp(App(charge), raise_errors=False) as tb:
+        await tb.publish("cards", body)
+        await tb.advance(60)
+    assert "cards.dead" in caplog.text
+    assert "4111 1111" not in caplog.text + str([vars(record) for record in caplog.records])
 
 
 async def test_the_schedule_fires() -> None:
@@ -108,7 +163,8 @@ async def test_a_large_customer_delays_no_other() -> None:
 async def test_a_repeated_webhook_is_handled_once() -> None:
     once = module_of("how-to/duplicates", "once")
     sql("create table sale (id integer)")
-    app = App(once.sell, once.mail, once.hook, broker="sqlite:///shop.db")
+    sales = module_of("databases/transactions", "sales")
+    app = App(sales.sell, once.mail, once.hook, broker="sqlite:///shop.db")
     async with TestApp(app, live=True, timeout=60) as tb:
         await tb.publish("orders", 1)
         for _ in range(2):
@@ -158,7 +214,7 @@ def test_dotenv_configures_a_command() -> None:
 
 
 WITH_SENTRY = """
-import asyncio, functools, sentry_sdk
+import asyncio, functools, logging.handlers, sentry_sdk
 from streamfw import App, Batch, Retry, subscriber
 from streamfw.testing import TestApp
 
@@ -207,7 +263,11 @@ async def main():
         assert [one["extra"]["source"] for one in await reported("slow", "tea", 10)] == ["slow"]
         assert [one["tags"]["name"] for one in await reported("audit", "tea")] == ["audit"]
 
+log = logging.handlers.BufferingHandler(1000)
+logging.getLogger("streamfw").addHandler(log)
 asyncio.run(main())
+assert log.buffer
+assert [one.getMessage() for one in log.buffer if "context variables" in one.getMessage()] == []
 """
 
 
