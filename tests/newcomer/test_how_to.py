@@ -73,7 +73,7 @@ async def test_a_publish_commits_with_the_session(monkeypatch: pytest.MonkeyPatc
 
 def test_the_app_with_joined_sessions_builds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(URL, "postgres://localhost/shop")
-    assert len(module_of("databases/joined-sessions", "shop").app.build().plans) == 1
+    assert len(module_of("databases/joined-sessions", "shop").app.build().subscribers) == 1
 
 
 async def test_an_error_that_no_retry_mends_is_a_dead_letter_at_once() -> None:
