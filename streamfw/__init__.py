@@ -127,12 +127,16 @@ _MODULES = {name: module for module, names in _NAMES.items() for name in names.s
 _released.install()
 
 
-def __getattr__(name: str) -> _typing.Any:
+def _attribute(name: str) -> _typing.Any:
     module = _MODULES.get(name)
     if module is None:
         return _released.moved(__name__, name, stacklevel=4)
     value = globals()[name] = getattr(_importlib.import_module(f"{__name__}.{module}"), name)
     return value
+
+
+if not _typing.TYPE_CHECKING:  # or type checkers would accept a misspelt import
+    __getattr__ = _attribute
 
 
 def __dir__() -> list[str]:

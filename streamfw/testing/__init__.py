@@ -24,9 +24,13 @@ _PLACES = {
 }
 
 
-def __getattr__(name: str) -> object:
+def _attribute(name: str) -> object:
     if name not in _PLACES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module
 
     return getattr(import_module(_PLACES[name], __name__), name)
+
+
+if not TYPE_CHECKING:  # or type checkers would accept a misspelt import
+    __getattr__ = _attribute

@@ -66,3 +66,13 @@ def test_the_checkers_see_what_is_wrong(tmp_path: Path) -> None:
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120)
     assert done.returncode == 1
     assert "assert-type" in done.stdout
+
+
+@pytest.mark.tools
+def test_pyright_refuses_a_misspelt_import_from_each_package(tmp_path: Path) -> None:
+    packages = [".".join(path.parent.relative_to(ROOT).parts) for path in ROOT.glob("streamfw*/**/__init__.py")]
+    (tmp_path / "wrong.py").write_text("".join(f"from {package} import Misspelt\n" for package in packages))
+    (tmp_path / "pyrightconfig.json").write_text(json.dumps({"extraPaths": [str(ROOT)]}))
+    command = [sys.executable, *CHECKERS["pyright"], "--project", str(tmp_path)]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=170)
+    assert done.stdout.count('"Misspelt" is unknown import symbol') == len(packages) > 8
