@@ -1,12 +1,15 @@
 """A table that fits its terminal without breaking a word.
 
 A table that is too wide first loses some padding, and then wraps its cells between words. If even its longest words do
-not fit side by side, each row becomes a short paragraph.
+not fit side by side, each row becomes a short paragraph. A table that people watch keeps its columns instead. There a
+long word runs into the next column, and the row continues on the next line, as in the output of ``df``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from itertools import zip_longest
+from textwrap import wrap
 
 from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions, RenderableType, RenderResult
@@ -22,6 +25,8 @@ __all__ = ["FittingTable"]
 class FittingTable(Table):
     """A table of text, which escapes control characters."""
 
+    keeps_columns = False
+
     def add_row(self, *cells: RenderableType | None, style: StyleType | None = None, end_section: bool = False) -> None:
         """See `Table.add_row`."""
         safe = (Text(one_line(one)) if isinstance(one, str) else one for one in cells)
@@ -34,6 +39,8 @@ class FittingTable(Table):
         self.title = None
         if self._fit(options.max_width):
             yield from super().__rich_console__(console, options)
+        elif self.keeps_columns and (widths := self._tight_widths(options.max_width)):
+            yield from self._tight_table(widths, options.max_width)
         else:
             yield from self._paragraphs(options.max_width)
         self.title = title
@@ -57,6 +64,44 @@ class FittingTable(Table):
         for column, fitted in zip(self.columns, widths, strict=True):
             column.width = fitted
         return True
+
+    def _tight_widths(self, width: int) -> list[int] | None:
+        """Return widths at which only the words of texts are too long. None if even numbers and headers do not fit."""
+        words = [" ".join(map(str, (column.header, *column.cells))).split() for column in self.columns]
+        widths = [max(map(cell_len, some)) for some in words]
+        texts = [index for index, column in enumerate(self.columns) if column.justify == "left"]
+        while sum(widths) + len(widths) > width:
+            loose = [index for index in texts if widths[index] > len(str(self.columns[index].header))]
+            if not loose:
+                return None
+            widths[max(loose, key=widths.__getitem__)] -= 1
+        return widths
+
+    def _tight_table(self, widths: Sequence[int], width: int) -> Iterator[Text]:
+        yield Text()
+        yield Text("\n".join(self._lines([column.header for column in self.columns], widths, width)), style="bold")
+        yield Text(" " + "-" * (sum(widths) + len(widths) - 1))
+        for row in zip(*(column.cells for column in self.columns), strict=True):
+            yield Text("\n".join(self._lines(row, widths, width)))
+        yield Text()
+
+    def _lines(self, row: Sequence[object], widths: Sequence[int], width: int) -> Iterator[str]:
+        wrapped = [
+            wrap(str(cell), room, break_long_words=False, break_on_hyphens=False)
+            for cell, room in zip(row, widths, strict=True)
+        ]
+        for parts in zip_longest(*wrapped, fillvalue=""):
+            line = ""
+            for index, part in enumerate(parts):
+                if not part:
+                    continue
+                text = part.rjust(widths[index]) if self.columns[index].justify == "right" else part
+                start = min(1 + index + sum(widths[:index]), width - cell_len(text))
+                if line and cell_len(line) >= start:
+                    yield line
+                    line = ""
+                line += " " * (start - cell_len(line)) + text
+            yield line
 
     def _paragraphs(self, width: int) -> Iterator[Text]:
         labels = [f"{column.header}: " if column.header else "" for column in self.columns]
