@@ -86,7 +86,8 @@ def capture(
     """
     if mistakes := [*_name_mistakes(tables, name, group), *_option_mistakes(envelope, snapshot, batch, debezium)]:
         raise WrongOptions(mistakes)
-    app = App(name=group, brokers={"default": source, _TARGET: target})  # type: ignore[dict-item]
+    app = App(name=group, brokers={_TARGET: target})  # type: ignore[dict-item]
+    app.use(source)  # type: ignore[arg-type]  # the environment may name the default broker of a service
     options = debezium or DebeziumOptions()
     prefix = options.prefix or name.partition("{")[0].rstrip(".").removesuffix(".public") or group
     sender = _Sender(app, envelope, msgspec.structs.replace(options, prefix=prefix))

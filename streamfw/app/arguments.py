@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
+from weakref import WeakValueDictionary
 
 from streamfw.broker import Broker
 from streamfw.component import Component
-from streamfw.config.reading import read
+from streamfw.config.reading import PREFIX, read
 from streamfw.config.settings import Settings
 from streamfw.engine.assembly.placement import offload_mistakes
+from streamfw.engine.assembly.resources.brokers import origins_of
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.errors import ConfigError
 
 __all__ = ["Arguments"]
 
 T = TypeVar("T")
+_of_apps: Final[WeakValueDictionary[int, Arguments]] = WeakValueDictionary()
 
 
 class Arguments:
@@ -49,6 +52,7 @@ class Arguments:
             self.brokers["default"] = broker
         self.publishers = self._listed("publishers", publishers)
         self.components = self._listed("components", components)
+        _of_apps[id(self)] = self
 
     def _listed(self, option: str, values: Iterable[T]) -> list[T]:
         given: object = values
@@ -63,3 +67,21 @@ class Arguments:
         for option, value in self._overrides.items():
             setattr(settings, option, value)
         return settings, errors
+
+    def ignored_variables(self, settings: Settings, origins: Mapping[str, str]) -> Iterator[str]:
+        """Yield a warning for each variable with a broker's URL that every app of this process overrides. `origins`
+        has the brokers of `App.use`, which overrides on purpose."""
+        apps = [app for reference in _of_apps.valuerefs() if (app := reference())]  # a thread may add one meanwhile
+        for name, variable in origins_of(settings, origins).items():
+            url = settings.brokers.get(name, {}).get("url")
+            if url and variable.startswith(PREFIX) and not any(app._uses(name, url) for app in apps):
+                yield (
+                    f"{variable} is ignored, because the code gives broker {name!r} another URL. To use the variable, "
+                    "remove that broker from App(..). Messages that wait on it do not move"
+                )
+
+    def _uses(self, name: str, url: str) -> bool:
+        """Return whether the app uses the configured `url` of a broker. Its code may pass it on, with more options."""
+        given = [str(getattr(broker, "url", broker)) for broker in self.brokers.values()]
+        is_passed_on = any(one == url or one.startswith((f"{url}?", f"{url}&")) for one in given)
+        return is_passed_on or name not in self.brokers

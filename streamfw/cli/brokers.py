@@ -25,7 +25,7 @@ from streamfw.observe.depths import Place, missing_data, require_data
 from streamfw.outbox.outbox import queue_of
 
 from .app_loading import TASKS, load_app, tasks_app
-from .output import CommandError, warn
+from .output import CommandError, warn, warn_of_placeholders
 
 __all__ = [
     "BrokerKind",
@@ -60,6 +60,7 @@ def broker_of_command(url: str | None) -> Broker:
                 "no broker is configured: give --broker URL or --app MODULE:APP, set STREAMFW_BROKERS__DEFAULT__URL, "
                 "or write brokers.default.url into streamfw.toml"
             )
+        warn_of_placeholders(configured, "brokers", "default")
         url = str(configured["url"])
     if (sandbox := current_sandbox()) is not None and (stand_in := sandbox.stand_ins(App(broker=url)).get("default")):
         return stand_in

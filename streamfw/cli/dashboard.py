@@ -18,7 +18,7 @@ from streamfw.observe.logs import configure_logging
 
 from .app_loading import load_app, tasks_app
 from .brokers import app_of_settings, broker_of_command, not_memory
-from .output import AppOption, BrokerUrl, CommandError, reporting, say
+from .output import AppOption, BrokerUrl, CommandError, reporting, say, warn_of_placeholders
 
 __all__ = ["dashboard"]
 
@@ -59,6 +59,7 @@ def dashboard(
 
     target = _target(broker, app)
     settings = target.settings if isinstance(target, App) else read()[0]
+    warn_of_placeholders(settings.http_token, "http_token")
     processes = process or ([settings.http] if settings.http else [])
     brokers = list(target.build().brokers.values()) if isinstance(target, App) else [target]
     if not processes and all(one.process_local for one in brokers):

@@ -15,10 +15,10 @@ import msgspec
 import typer
 from rich import box
 from rich.console import Console
-from rich.table import Table
 from rich.text import Text
 
 from streamfw.brokerkit.own_tables.options import QueueTable
+from streamfw.config.placeholders import placeholder_warnings
 from streamfw.errors import CommandError, StreamError, located
 from streamfw.util.json_text import indented
 from streamfw.util.printable import one_line, printable
@@ -54,6 +54,7 @@ __all__ = [
     "source_of",
     "table",
     "warn",
+    "warn_of_placeholders",
 ]
 
 P = ParamSpec("P")
@@ -98,6 +99,12 @@ def warn(text: str) -> None:
     console(stderr=True).print(Text.assemble(("warning: ", "bold yellow"), one_line(text)), soft_wrap=True)
 
 
+def warn_of_placeholders(settings: object, *path: str) -> None:
+    """Print `placeholder_warnings`, for settings that no running app reads."""
+    for text in placeholder_warnings(settings, *path):
+        warn(text)
+
+
 def say_json(value: object) -> None:
     """Print a value as indented JSON on stdout. Characters that control a terminal become JSON's escapes."""
     encoded = msgspec.json.encode(value)
@@ -120,7 +127,7 @@ def confirm(question: str, abort: bool = True) -> bool:
     return typer.confirm(one_line(question), abort=abort)
 
 
-def table(*columns: str, title: str | None = None, right: Sequence[str] = ()) -> Table:
+def table(*columns: str, title: str | None = None, right: Sequence[str] = ()) -> FittingTable:
     """Return an empty table, which escapes control characters in its text. `right`: the columns with numbers."""
     made = FittingTable(title=title and one_line(title), title_justify="left", box=box.SIMPLE_HEAD, pad_edge=False)
     for column in columns:

@@ -13,7 +13,7 @@ import typer
 from streamfw.app import App
 from streamfw.app.process import run
 from streamfw.brokerkit.option_errors import WrongOptions
-from streamfw.cli.output import CommandError, reporting, say
+from streamfw.cli.output import CommandError, reporting, say, warn_of_placeholders
 from streamfw.codec.type_hints import without_none
 from streamfw.config.reading import PREFIX, read_options
 from streamfw.errors import ConfigError
@@ -67,6 +67,7 @@ def _app(file: Path, make: Callable[..., App]) -> App:
         errors.append(ConfigError("tables", 'is missing: write tables = ["orders"], above the first [section]'))
     if errors:
         raise ExceptionGroup(f"mistakes in {file}", errors)
+    warn_of_placeholders({name: options[name] for name in _BROKERS})
     # A bare URL keeps the options that streamfw.toml has for its broker.
     options |= {name: options[name]["url"] for name in _BROKERS if len(options[name]) == 1}
     try:

@@ -10,7 +10,7 @@ from typing import Annotated, Final
 
 import typer
 
-from streamfw.cli.output import AppOption, BrokerUrl, CommandError, reporting
+from streamfw.cli.output import AppOption, BrokerUrl, CommandError, reporting, warn_of_placeholders
 from streamfw.cli.typer_help import Program
 from streamfw.config.reading import read
 from streamfw.features.sqs.queues import Options
@@ -60,6 +60,7 @@ def serve(
     settings, errors = read()
     if errors:
         raise errors[0]
+    warn_of_placeholders(settings.sqs_credentials, "sqs_credentials")
     keys = parse_keys(settings.sqs_credentials)
     store = POSTGRES.broker(EMBEDDED if broker is None and app is None and not settings.brokers else broker, app)
     configure_logging(settings.log == "json", settings.log_level.upper())

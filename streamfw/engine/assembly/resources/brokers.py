@@ -9,6 +9,7 @@ from typing import Any
 
 from streamfw.broker import Broker, Connection
 from streamfw.config.brokers import make_broker, options_for
+from streamfw.config.placeholders import placeholder_warnings
 from streamfw.config.settings import BrokerTable, Settings
 from streamfw.errors import ConfigError, StreamError
 from streamfw.util.django_setup import has_django_application
@@ -31,6 +32,8 @@ def make_brokers(settings: Settings, given: Mapping[str, str | Broker], errors: 
             errors.append(error)
         except ExceptionGroup as group:
             errors.extend(error for error in group.exceptions if isinstance(error, StreamError))
+        if name not in brokers and name not in given:  # the app will not start, and so not warn
+            errors.extend(ConfigError(f"brokers.{name}", text) for text in placeholder_warnings(one, "brokers", name))
     return brokers
 
 

@@ -1,0 +1,29 @@
+"""Finds values such as ``${TOKEN}``, which other tools replace by a variable, and which are plain text here."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+import msgspec
+
+from .reading import PREFIX
+
+__all__ = ["placeholder_warnings"]
+
+_PLACEHOLDER: Final = re.compile(r"\$\{[A-Za-z_][^{}]*\}|^\$[A-Z_][A-Z0-9_]*$")
+
+
+def placeholder_warnings(settings: object, *path: str) -> Iterator[str]:
+    """Yield a warning for each such value in the settings at `path`. None quotes its value, which may be a secret."""
+    if isinstance(settings, msgspec.Struct):
+        settings = msgspec.structs.asdict(settings)
+    if isinstance(settings, Mapping):
+        for name, value in settings.items():
+            yield from placeholder_warnings(value, *path, str(name))
+    elif isinstance(settings, str) and _PLACEHOLDER.search(settings):
+        yield (
+            f"{'.'.join(path)} seems to name a variable, but settings are not expanded, so that text itself is used: "
+            f"set {PREFIX}{'__'.join(path).upper()} to the whole value"
+        )
