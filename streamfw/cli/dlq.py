@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
@@ -33,6 +34,7 @@ from streamfw.observe.messages import (
     time_of,
 )
 from streamfw.util.printable import one_line
+from streamfw.util.quantities import first_few
 
 from .advice import proposed
 from .brokers import built_with_store, missing_data, not_memory, on_broker, place_of, require_queue
@@ -69,6 +71,7 @@ Name = Annotated[str, typer.Argument(metavar="NAME", help="Where the dead letter
 Ids = Annotated[list[str] | None, typer.Option("--id", metavar="ID", help="A message id; may be repeated.")]
 All = Annotated[bool, typer.Option("--all", help="All of them.")]
 Group = Annotated[str | None, typer.Option("--group", metavar="GROUP", help="Only this group's dead letters.")]
+Search = Annotated[str | None, typer.Option(metavar="TEXT", help="Only those with this in id, key, header or body.")]
 Limit = Annotated[int, typer.Option(min=1, help="How many, the oldest first.")]
 
 
@@ -192,7 +195,7 @@ def list_letters(
     group: Group = None,
     limit: Limit = 100,
     skip: Annotated[int, typer.Option(min=0, help="How many to skip, for the next page.")] = 0,
-    search: Annotated[str, typer.Option(metavar="TEXT", help="Only those with this in id, key, header or body.")] = "",
+    search: Search = None,
     task: TaskOption = None,
     json: AsJson = False,
 ) -> None:
@@ -200,7 +203,7 @@ def list_letters(
     end = skip + limit + 1
 
     def chosen(some: Sequence[Message]) -> list[Message]:
-        return [one for one in matching(some, search) if not task or task_of(one) == task]
+        return [one for one in matching(some, search or "") if not task or task_of(one) == task]
 
     async def page(found: DeadLetters) -> Sequence[Message]:
         read = all_of(found, lambda some: len(chosen(some)) >= end) if search or task else found.list(end)
@@ -295,9 +298,21 @@ def _show(letter: Message) -> None:
 @commands.command("requeue")
 @reporting
 def requeue(
-    name: Name, broker: BrokerUrl = None, app: AppOption = None, ids: Ids = None, all_: All = False, group: Group = None
+    name: Name,
+    broker: BrokerUrl = None,
+    app: AppOption = None,
+    ids: Ids = None,
+    all_: All = False,
+    group: Group = None,
+    search: Search = None,
 ) -> None:
     """Put dead letters back where they came from. Only the group that failed gets them, and starts at attempt 1."""
+    where = _Where(name, broker, app, group)
+    if search is not None:
+        if ids or not search:  # an unset variable of the shell must not choose all letters
+            raise CommandError("--search needs a text, and does not go with --id")
+        where.do(lambda found: _requeue_matching(found, name, search), "requeue", f"--search={search}")
+        return
     chosen = _chosen(ids, all_, "requeue")
 
     async def put_back(found: DeadLetters) -> None:
@@ -305,7 +320,24 @@ def requeue(
         _only_dead_letters(name, seen, "put back")
         _tell(await found.requeue(chosen), "put back", name, chosen, seen)
 
-    _Where(name, broker, app, group).do(put_back, "requeue", *(_as_options(chosen) or ["--all"]))
+    where.do(put_back, "requeue", *(_as_options(chosen) or ["--all"]))
+
+
+async def _requeue_matching(found: DeadLetters, name: str, search: str) -> None:
+    """Brokers requeue by id. So a letter stays if another one has its id and does not match."""
+    letters = await all_of(found, lambda some: False)
+    wanted = matching(letters, search)
+    _only_dead_letters(name, wanted, "put back")
+    matches = Counter(letter.message_id for letter in wanted)
+    others = Counter(letter.message_id for letter in letters) - matches
+    chosen = [message_id for message_id in matches if message_id not in others]
+    done = await found.requeue(chosen) if chosen else 0
+    _tell(done, "put back", name, chosen, wanted)
+    if shared := [letter.message_id for letter in wanted if letter.message_id in others]:
+        raise CommandError(
+            f"{len(shared)} left in {name}, because letters that do not match have the same ids, as when two groups "
+            f"fail on one message. --id and --all put those back too. The ids: {first_few(shared)}"
+        )
 
 
 @commands.command("purge")
@@ -371,7 +403,8 @@ def _is_the_wrong_name(where: _Where) -> bool:
 def _chosen(ids: Sequence[str] | None, all_: bool, verb: str) -> list[str] | None:
     """Return the ids. None: all."""
     if bool(ids) == all_:
-        raise CommandError(f"{verb} which? Give --id ID (it may be repeated), or --all; not both")
+        by_cause = ". For one cause, give --search TEXT" if verb == "requeue" else ""
+        raise CommandError(f"{verb} which? Give --id ID (it may be repeated), or --all; not both{by_cause}")
     return list(dict.fromkeys(ids)) if ids else None
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-__all__ = ["age", "counted", "mebibytes", "number", "size"]
+from collections.abc import Sequence
+
+__all__ = ["age", "counted", "first_few", "mebibytes", "number", "size"]
 
 
 def age(seconds: float) -> str:
@@ -39,3 +41,9 @@ def size(count: int) -> str:
 def mebibytes(count: int | None) -> str:
     """Format a number of bytes. Nothing for an unknown one."""
     return "" if count is None else f"{number(count // 1024**2)} MiB"
+
+
+def first_few(texts: Sequence[str], separator: str = ", ", most: int = 8) -> str:
+    """Join the first texts, and count the others."""
+    others = [f"and {len(texts) - most:,} more"] if texts[most:] else []
+    return separator.join([*texts[:most], *others])

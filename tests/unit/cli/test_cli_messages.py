@@ -361,6 +361,21 @@ def test_one_id_of_several_groups_is_not_taken_for_one(run: Run, url: str, verb:
     assert len(kept(url, "orders.dead")) == 4
 
 
+def test_requeue_by_cause_leaves_all_other_letters(run: Run, url: str) -> None:
+    timeout: dict[str, Any] = {ERROR: "TimeoutError", ORIGIN_GROUP: "bank"}
+    put(url, letter(0), letter(1, **timeout), letter(2, **timeout))
+    requeue = ["dlq", "requeue", "orders.dead", "--broker", url, "--search"]
+    assert run(*requeue, "", "--all")[:2] == run(*requeue, "timeout", "--id", "0")[:2] == (1, "")
+    assert run(*requeue, "no such cause") == (0, "0 put back.\n", "")
+    assert run(*requeue, "timeout") == (0, "2 put back.\n", "")
+
+    put(url, letter(0, **timeout), letter(3, **timeout))
+    code, out, error = run(*requeue, "timeout")
+    assert (code, out) == (1, "1 put back.\n")
+    assert "1 left in orders.dead" in error and error.endswith("The ids: 0\n")
+    assert [one.message_id for one in kept(url, "orders.dead")] == ["0", "0"]
+
+
 def test_letters_of_several_groups_are_told(run: Run, url: str) -> None:
     of_groups(url)
     said = "2 discarded, of 2 groups: bank, shop.\n"
