@@ -48,27 +48,23 @@ def keeper_of(broker: str, brokers: Mapping[str, Broker], store: str | None) -> 
     return None
 
 
-async def pause_groups(keeper: Connection, groups: Mapping[GroupPause, Subscription]) -> bool:
-    """Pause groups. Return whether the server itself stops the claims of all of them.
+async def pause_groups(keeper: Connection, groups: Mapping[GroupPause, Subscription]) -> None:
+    """Pause groups.
 
     Raises `BrokerError`, and `CommandError` if a broker that keeps no pauses does not know a group.
     """
-    on_server = []
     for pause, subscription in groups.items():
         if not isinstance(keeper, PauseStore):
             if not await Pausing.of(keeper).pause(pause.name, pause.group):
                 raise CommandError(f"group {pause.group!r} of {pause.name!r} cannot be paused alone, or does not exist")
-            on_server.append(pause)
             continue
         is_own_queue = not pause.broker and keeper.pauses_queue(subscription)
-        if is_own_queue and await Pausing.of(keeper).pause(pause.name, pause.group):
-            on_server.append(pause)
+        is_paused_on_server = is_own_queue and await Pausing.of(keeper).pause(pause.name, pause.group)
         try:
             await keeper.add_pause(pause)
         except BrokerRefused:  # the table of pauses may be missing
-            if pause not in on_server:
+            if not is_paused_on_server:
                 raise
-    return len(on_server) == len(groups)
 
 
 async def resume_groups(keeper: Connection, groups: Mapping[GroupPause, Subscription]) -> set[str]:

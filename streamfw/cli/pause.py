@@ -24,7 +24,7 @@ from streamfw.util.addresses import same_broker
 from .advice import proposed
 from .app_loading import tasks_app
 from .brokers import broker_of_command, built_of, built_with_store, not_memory, on_broker, subscriptions_of
-from .output import AppOption, BrokerUrl, CommandError, reporting, say, warn
+from .output import AppOption, BrokerUrl, CommandError, reporting, say
 
 __all__ = ["pause", "resume", "set_paused"]
 
@@ -39,6 +39,7 @@ def pause(name: Name, broker: BrokerUrl = None, app: AppOption = None, group: Gr
     """Stop handling the messages of a name until it is resumed, in all processes, even those that start later.
 
     Running handlers finish, and publishing continues. A broker that is no database needs the setting `store`.
+    Processes of releases before 0.6 may go on.
     """
     set_paused(name, broker, app, group, paused=True)
 
@@ -73,15 +74,12 @@ def set_paused(name: str, url: str | None, app: str | None, group: str | None, *
 
 
 def _pause(found: Sequence[_Groups]) -> None:
-    on_server = [on_broker(one.keeper, partial(pausing.pause_groups, groups=one.pauses)) for one in found]
+    for one in found:
+        on_broker(one.keeper, partial(pausing.pause_groups, groups=one.pauses))
     asyncio.run(pausing.until_noticed())
     for one in found:
         say(f"Paused: {one.describe([each.group for each in one.pauses])}.")
     say(f"Running handlers finish. To continue, run {proposed('resume', next(iter(found[0].pauses)).name)}")
-    if all(on_server):
-        warn("processes of earlier releases go on with the messages that they have claimed, and those of 0.1 with all")
-    else:
-        warn("processes of earlier releases do not know this pause, and go on: stop them, or pause them by HTTP")
 
 
 def _resume(found: Sequence[_Groups]) -> None:

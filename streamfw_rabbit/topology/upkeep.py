@@ -14,9 +14,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import logging
-import math
 import random
-import time
 from collections.abc import Callable, Hashable, Mapping
 from contextlib import suppress
 from typing import Final
@@ -34,8 +32,6 @@ log = logging.getLogger("streamfw.rabbit")
 
 EVERY: Final = 10.0  # seconds between two rounds, at most
 _RARELY: Final = 6  # a queue that stays idle is bound again in one of so many rounds
-_SAY_AGAIN: Final = 300.0  # seconds
-_IDLE: Final = "%s gets no messages, so queue %r is bound again until it does, which undoes an unbind by hand"
 
 
 class Routes:
@@ -48,7 +44,6 @@ class Routes:
         self._trouble = Trouble(log, f"finding the exchanges of queue {plan.queue!r}")
         self._seen: Hashable | None = None
         self._idle_rounds = 0
-        self._said = -math.inf
         self._missing: NotFound | None = None  # since then, the queue was not bound
         self._tasks = consuming.tasks.child()
 
@@ -99,9 +94,8 @@ class Routes:
             log.warning("%s; it was deleted, and is now declared and bound again", self._missing)
             self._missing = None
             self._trouble.worked()
-        elif self._idle_rounds == 1 and time.monotonic() - self._said >= _SAY_AGAIN:
-            self._said = time.monotonic()
-            log.info(_IDLE, self.plan.where, self.plan.queue)
+        else:
+            log.debug("%s is idle, so the bindings of queue %r were renewed", self.plan.where, self.plan.queue)
 
     async def _writer(self, spare: ConnectionSupervisor) -> ConnectionSupervisor:
         """Only its own connection may bind an exclusive queue. So the spare one first shows that writes succeed."""

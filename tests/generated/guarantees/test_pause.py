@@ -42,7 +42,7 @@ async def test_a_pause_holds_in_all_processes_until_it_is_resumed(cell, command)
     await cell.until_handled(await cell.publish(*cell.items(3)))
 
     code, said, warned = await command("pause", cell.name_of_source)
-    assert (code, f"for {MAIN}_{cell.site.name} on" in said, "earlier releases" in warned) == (0, True, True)
+    assert (code, f"for {MAIN}_{cell.site.name} on" in said, "earlier releases" in warned) == (0, True, False)
     await cell.until_state("paused", "takes no messages")
     items = await cell.publish(*cell.items(6, "later{}"))
     await cell.start()

@@ -171,4 +171,5 @@ async def test_only_an_idle_queue_is_bound_again_and_on_another_connection(
         await eventually(routed)
         await one.acknowledge(await one.take(1))
         assert (connection.consuming.connects, connection.publishing.connects) == (1, 1)
-        assert "queue 'mail' is bound again" in caplog.text
+        told = [record.getMessage() for record in caplog.records if record.levelname == "INFO"]
+        assert not any("queue 'mail'" in text for text in told), "an idle subscriber is no news"
