@@ -58,6 +58,8 @@ def completed(error: str) -> str:
 
 def _with_options(command: str) -> str:
     for option, value in _options.get({}).items():
+        if option == "--app" and "create-groups" in command.split():  # its app is an argument
+            continue
         command = command.replace(f" {option} MODULE:APP", "")
         if option not in command.split():
             command += f" {option} {value}"

@@ -178,7 +178,7 @@ async def _connected(broker: Broker, waiting: Waiting | None) -> AsyncIterator[P
 
         async def publish(messages: Sequence[Outgoing]) -> Sequence[PublishError | None]:
             answers = await connection.publish(messages)
-            return judged_all(messages, answers) if messages and messages[0].allow_unroutable else answers
+            return judged_all(messages, answers, in_code=False)
 
         yield publish if waiting is None else partial(waiting.publish, connection)
 

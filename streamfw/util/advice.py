@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 from typing import Final
 
-__all__ = ["as_key", "as_seconds", "as_text", "no_seconds"]
+__all__ = ["as_attempts", "as_key", "as_seconds", "as_text", "no_seconds"]
 
 _ANY_BYTES: Final = '; write bytes(value).decode("utf-8", "surrogateescape")'
 
@@ -25,6 +25,13 @@ def as_seconds(*values: object) -> str:
 def no_seconds(parameter: str, value: object) -> TypeError:
     """Return the error for a `parameter` that takes seconds, and has got no number."""
     return TypeError(f"{parameter} takes a number of seconds, not {type(value).__name__}{as_seconds(value)}")
+
+
+def as_attempts(option: str, value: object) -> str:
+    """Say how the number of retries in another framework's `option` becomes a number of attempts."""
+    if option not in ("retries", "max_retries", "retry") or type(value) is not int or value < 0:
+        return ""
+    return f"; the first attempt counts too, so write attempts={value + 1}"
 
 
 def as_text(value: object) -> str:

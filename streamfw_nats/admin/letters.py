@@ -20,6 +20,7 @@ __all__ = ["NatsDeadLetters"]
 
 _PORTION: Final = 100
 _MOST_SKIPPED: Final = 20_000  # sequences, which fit into one value of the bucket
+_REMEDY = "purge it, or publish it again, which reaches every group"
 
 
 class NatsDeadLetters(DeadLetters):
@@ -87,18 +88,14 @@ class NatsDeadLetters(DeadLetters):
         durables = await self._topology.readers(stream, name) if stream else []
         readers = {one: Group(self._jetstream, stream or "", one) for one in durables}
         if readers.pop(durable, None) is None:
-            return ["its group was removed, or it comes from another client: publish it again, or purge it"] * len(
-                letters
-            )
+            return [f"its group was removed, or it comes from another client: {_REMEDY}"] * len(letters)
         for reader in readers.values():
             if (
                 name_and_group(reader.durable) is None
                 and not await reader.keys("*")
                 and not await reader.keys("member.*")
             ):
-                return [
-                    f"{reader}, which streamfw does not read, would get it too: publish it again, or purge it"
-                ] * len(letters)
+                return [f"{reader}, which streamfw does not read, would get it too: {_REMEDY}"] * len(letters)
         await self._delete([0])  # no letter has this sequence, but a missing right must show before copies are sent
         copies = [_copy(letter, name, durable) for letter in letters.values()]
         results = await self._publisher.publish(copies)

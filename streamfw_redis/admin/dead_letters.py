@@ -58,7 +58,7 @@ class RedisDeadLetters(DeadLetters):
         if left:
             raise NotPutBack(
                 f"{left} dead letters stay at {self._name!r}, because they came from a channel, from a group that was "
-                "removed, or from another client; publish them again, or purge them",
+                "removed, or from another client; purge them, or publish them again, which reaches every group",
                 done,
             )
         return done

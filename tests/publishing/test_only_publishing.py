@@ -31,6 +31,8 @@ async def test_the_advice_of_a_publish_outside_a_run_leaves_the_messages_to_the_
     seen = []
     orders = Publisher("orders")
     app = service(local_url, seen, publishers=[orders])
+    with pytest.raises(NotRunning, match=r"app\.running\(subscribe=False\)"):
+        await orders.publish(1)
     if local_url.startswith("memory"):
         app.use(app.broker())  # a URL would give each build its own memory
     with pytest.raises(NotRunning, match=r"app\.running\(subscribe=False\)"):

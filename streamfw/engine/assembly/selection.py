@@ -138,6 +138,7 @@ class Selection:
                 self._findings.wrong_subscriber(
                     d,
                     f"{seen[key].where} subscribes to the same name in the same group {group!r}; each "
-                    f"message would reach one of them by chance: give one a {own} of its own",
+                    f"message would reach one of them by chance: give one a {own} of its own. Choose the one that you "
+                    "have added, because the other one keeps the waiting messages",
                 )
             seen.setdefault(key, d)

@@ -11,6 +11,7 @@ from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.contracts.routing import DeclaredTarget
 from streamfw.deprecated.members import renamed_argument
 from streamfw.errors import NotRunning, PublishError
+from streamfw.errors.publishes import WHILE_RUNNING
 from streamfw.message import IfWaiting, Placed
 from streamfw.vocabulary.publish_options import PublishOptions
 
@@ -84,7 +85,10 @@ class Publisher(Generic[T]):
 
     def _bound(self) -> PublishPath:
         if self._publish_path is None:
-            raise NotRunning(f"publisher of {self.name!r} belongs to no app: App(.., publishers=[it])")
+            raise NotRunning(
+                f"publisher of {self.name!r} belongs to no app: App(.., publishers=[it]). If it stands there, that "
+                f"app has not started: publish {WHILE_RUNNING}"
+            )
         return self._publish_path
 
     async def publish(self, payload: T, **options: Unpack[PublishOptions]) -> str:

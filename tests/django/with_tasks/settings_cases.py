@@ -42,6 +42,7 @@ def checked(kind):
     ("entry", "told"),
     [
         ({"OPTIONS": {"worker": 2}}, "['OPTIONS']['worker']: there is no such option; did you mean 'workers'?"),
+        ({"OPTIONS": {"MAX_RETRIES": 2}}, "write attempts=3"),
         ({"OPTIONS": {"MAX_ATTEMPTS": 2}}, "here it is called 'attempts'"),
         ({"OPTIONS": {"workers": "4"}}, "['OPTIONS']['workers']: '4' is not a whole number"),
         ({"OPTIONS": {"attempts": 0}}, "0 is below 1"),

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from streamfw import App, subscriber
+from streamfw import App, Batch, subscriber
 from streamfw.cli.app_loading import load_app
 from streamfw.cli.output import CommandError
 from streamfw.config.brokers import make_broker
@@ -30,6 +30,8 @@ def mistakes(app: App) -> str:
     ("option", "said"),
     [
         ("retries", "retries: there is no such option; here it is called 'attempts'"),
+        ("max_retries", "the first attempt counts too, so write attempts=4"),
+        ("timezone", 'for a time zone, write @cron(.., tz="Europe/Berlin")'),
         ("concurrency", "concurrency: there is no such option; here it is called 'workers'"),
         ("topic", 'topic: there is no such option; the name is the first argument: @subscriber("orders")'),
         ("atempts", "atempts: there is no such option; did you mean 'attempts'?"),
@@ -44,6 +46,13 @@ def test_options_under_other_names(option: str, said: str) -> None:
     text = mistakes(App(ship))
     assert said in text
     assert f"test_first_steps.py:{ship.__code__.co_firstlineno}" in text, "where it is"
+
+
+def test_a_number_as_the_limit_of_a_batch() -> None:
+    @subscriber("orders", limit=10, batch=Batch(5))
+    async def ship(orders: list[int]) -> None: ...
+
+    assert "limit: 10 is neither a Limit(count, per=seconds)" in mistakes(App(ship))
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ from streamfw.contracts.limits import Limit, limits_of
 from streamfw.engine.assembly.transaction_plan import requested_database
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.outcome import Backoff, DeadLetter, Drop, Outcome
-from streamfw.util.advice import as_seconds
+from streamfw.util.advice import as_attempts, as_seconds
 from streamfw.util.bytecode import returns_only_none
 from streamfw.util.functions import name_of
 from streamfw.vocabulary.declaration import Batch, Declaration, SharedCommit, SubscriberOptions
@@ -51,6 +51,7 @@ WITHOUT_OPTION = {
     "durable": 'each group is durable; to join a consumer of NATS, subscribe to NatsConsumer(.., durable="its name")',
     "description": "AsyncAPI shows the handler's docstring",
     "schedule": 'mark periodic work with @cron("0 3 * * *") or @every(minutes=5)',
+    **dict.fromkeys(("timezone", "time_zone", "tzinfo", "tz"), 'for a time zone, write @cron(.., tz="Europe/Berlin")'),
 }
 """Options of other frameworks that need no option here, each with its remedy."""
 
@@ -73,8 +74,8 @@ def option_mistakes(d: Declaration, transactional: bool | None = None) -> list[t
 
 
 def _names(d: Declaration) -> Iterator[tuple[str, str]]:
-    for name in d.unknown:
-        yield name, f"there is no such option{_proposal(name)}"
+    for name, value in d.unknown.items():
+        yield name, f"there is no such option{_proposal(name)}{as_attempts(name, value)}"
     if not d.name:
         advice = "; put one @subscriber per name above the function" if isinstance(d.source, list | tuple | set) else ""
         yield "source", f"{d.source!r} is neither a name nor a source object with a name{advice}"
@@ -167,7 +168,8 @@ def _transaction(d: Declaration, setting: bool | None) -> Iterator[tuple[str, st
 def _together(d: Declaration) -> Iterator[tuple[str, str]]:
     if d.batch is not None and d.publishes is not None:
         yield "publishes", "a batch handler returns outcomes, so there is no value to publish"
-    if d.batch is not None and any(limit.by is not None for limit in limits_of(d.limit) if isinstance(limit, Limit)):
+    limits = limits_of(d.limit) if isinstance(d.limit, Limit | Sequence) else ()  # `_kinds` reports anything else
+    if d.batch is not None and any(limit.by is not None for limit in limits if isinstance(limit, Limit)):
         yield "limit", "by='key' does not go with batch=, because a batch has messages of several keys"
     if d.commit is not None and d.batch is not None:
         yield "commit", "a batch already has one transaction: remove commit= or batch="

@@ -133,7 +133,7 @@ class Alias:
             if option in OF_TASK and option not in _OPTIONS:
                 yield f"['OPTIONS'][{option!r}]", f"it belongs to one task: write 'tasks': {{PATH: {{{option!r}: ..}}}}"
             elif option not in _OPTIONS:
-                yield f"['OPTIONS'][{option!r}]", no_option(option, _OPTIONS)
+                yield f"['OPTIONS'][{option!r}]", no_option(option, _OPTIONS, self._options[option])
         for option, text in option_mistakes(declare(print, "tasks", self.subscriber_options)):
             yield f"['OPTIONS'][{option!r}]", text
         use = ComponentUse(brokers={_DEFAULT: MemoryBroker()}, subscribers=(), publishes=False)

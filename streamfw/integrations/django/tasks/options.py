@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any, Final
 
 from streamfw.engine.assembly.checks.declaration_checks import ELSEWHERE, option_mistakes
+from streamfw.util.advice import as_attempts
 from streamfw.util.near import near
 from streamfw.vocabulary.declaration import declare
 
@@ -60,7 +61,7 @@ def task_option_mistakes(options: Mapping[str, Any]) -> Iterator[tuple[str, str]
         elif option in ("cron", "every"):
             yield option, "periodic tasks stand in the OPTIONS of settings.TASKS, under 'schedules'"
         elif option not in OF_TASK:
-            yield option, no_option(option, OF_TASK)
+            yield option, no_option(option, OF_TASK, value)
         elif option == "run_in":
             yield from option_mistakes(declare(print, "tasks", {option: value}))
             if value == "process" and sys.platform == "win32":
@@ -70,9 +71,9 @@ def task_option_mistakes(options: Mapping[str, Any]) -> Iterator[tuple[str, str]
     yield from option_mistakes(declare(print, "tasks", {name: options[name] for name in OF_CALL if name in options}))
 
 
-def no_option(option: object, known: Iterable[str]) -> str:
+def no_option(option: object, known: Iterable[str], value: object = None) -> str:
     """Return the text for an unknown option, with the one that is probably meant."""
     name, known = str(option).lower(), list(known)
     if (ours := _ELSEWHERE.get(name, "").partition(" ")[0]) in known:
-        return f"there is no such option; here it is called {ours!r}"
+        return f"there is no such option; here it is called {ours!r}{as_attempts(name, value)}"
     return f"there is no such option{near(name, known)}"

@@ -293,7 +293,7 @@ def test_twins() -> None:
     found = mistake(App(marked(), marked(other)))
     assert "other('orders'):" in found
     assert "ship('orders') subscribes to the same name in the same group 'default'" in found
-    assert "give one a group= of its own" in found
+    assert "give one a group= of its own. Choose the one that you have added" in found
     App(marked(), marked(audit, group="audit")).build()
 
 
