@@ -18,7 +18,7 @@ from .output import age, console, counted, number, say, table
 
 __all__ = ["Reading", "show_processes", "show_queues"]
 
-_TEXTS: Final = ("name", "group", "state", "host", "version")  # the other columns have numbers
+_TEXTS: Final = ("name", "group", "state", "host", "version", "queues")  # the other columns have numbers
 
 
 class Reading(NamedTuple):
@@ -52,8 +52,10 @@ def show_queues(readings: Sequence[Reading]) -> None:
         _show(f"Queues on {broker}", [_of_queue(one) for one in rows if not one.depth.dead_letters])
         _show(f"Dead letters on {broker}", [_of_queue(one) for one in rows if one.depth.dead_letters])
         if outbox := [one.depth for one in here if one.is_healthy_outbox]:
-            subject = "The rest of the outbox" if any(one.is_outbox for one in rows) else "Outbox"
-            say(f"{subject} on {broker}: {_contents(outbox)}")
+            is_rest = any(outbox_wait(one.depth.name) for one in rows)
+            if is_rest and _contents(outbox) == "empty":
+                continue
+            say(f"{'The rest of the outbox' if is_rest else 'Outbox'} on {broker}: {_contents(outbox)}")
             console().print()
 
 
@@ -80,6 +82,8 @@ def _of_queue(reading: Reading) -> dict[str, str]:
         "failed /s": _rate(failed) if failed else "",
         "state": "" if reading.diagnosis is None else reading.diagnosis.state,
     }
+    if depth.refused_name:
+        cells |= {"name": depth.refused_name, "group": "(outbox)", "state": "refused"}
     if depth.unstarted and depth.in_work:
         cells["in work"] += f" ({min(depth.unstarted, depth.in_work):,} wait)"
     if depth.log is not None and depth.log.rows_to_copy:
@@ -110,6 +114,7 @@ def _of_process(address: str, report: Report) -> dict[str, str]:
         "subscribers": str(len(activity.without_relays)),
         "busy": f"{activity.total('busy')}/{activity.total('workers')}",
         "state": report.state,
+        "queues": activity.queues,
     }
 
 
@@ -119,6 +124,7 @@ def _show(heading: str, rows: Sequence[Mapping[str, str]]) -> None:
         return
     columns = [column for column in rows[0] if any(row[column] for row in rows)]
     shown = table(*columns, right=[column for column in columns if column not in _TEXTS])
+    shown.keeps_columns = True
     for row in rows:
         shown.add_row(*(row[column] for column in columns))
     say(heading, "bold")

@@ -11,7 +11,15 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from streamfw.observe.depths import keeps_topics
-from streamfw.observe.diagnosis import Diagnosis, WaitingRetry, gravest, is_in_transition, of_group, of_outbox_in_outage
+from streamfw.observe.diagnosis import (
+    SILENT_READER,
+    Diagnosis,
+    WaitingRetry,
+    gravest,
+    is_in_transition,
+    of_group,
+    of_outbox_in_outage,
+)
 from streamfw.observe.findings import WORDS, Finding, finding_of, sentence, why_behind, without_group
 from streamfw.observe.http.reports import Report
 from streamfw.outbox.outbox import queue_of
@@ -51,8 +59,16 @@ def diagnoses_of(brokers: Sequence[BrokerWatcher], processes: ProcessWatcher) ->
         if queue.key.group:
             more, left_behind = len(queue.retries) >= RETRIES, bool(queue.depth.left_behind_by)
             of_processes, of_claims = reported.get(queue.key, ()), queue.behind_keys.diagnosis
+            is_silent = any(process.reads(queue.depth, queue.key.broker) for process in processes.silent)
             found[queue.key] = of_group(
-                queue.depth, queue.retries, more, of_processes, left_behind, of_claims, queue.depth.may_be_paused
+                queue.depth,
+                queue.retries,
+                more,
+                of_processes,
+                left_behind,
+                of_claims,
+                queue.depth.may_be_paused,
+                is_silent,
             )
             if queue.depth.backlog and (target := _unread_target(queue, brokers)) is not None:
                 found[queue.key] = of_outbox_in_outage(target.url)
@@ -120,8 +136,9 @@ def _of_processes(
     """Yield the problems of the app's processes, except those that an outage or a queue shows already."""
     for name, error in processes.errors.items():
         yield Problem(True, f"The app at {name} does not answer", error, "subscribers")
-    for finding in (*(one.silence() for one in processes.silent), *processes.rates.replicas.findings()):
-        yield Problem(False, finding.title, finding.reason, "subscribers")
+    states = [(queue.depth, diagnoses[queue.key]) for queue in _queues(brokers) if queue.key in diagnoses]
+    for finding in (*(one.silence(states) for one in processes.silent), *processes.rates.replicas.findings()):
+        yield Problem(finding.grave, finding.title, finding.reason, "subscribers")
 
     shown_at_queues = "\n".join(one.reason for one in diagnoses.values() if not one.ok)
     every = [(name, report) for name, reports in processes.reports.items() for report in reports]
@@ -211,7 +228,7 @@ def _of_queues(
                 yield Problem(False, title, "See their errors, and requeue them.", "letters", key, "dead letters")
         elif not key.group:
             finding = without_group(depth, read_names, key.broker not in with_topics)
-        elif key in diagnoses:
+        elif key in diagnoses and diagnoses[key].reason != SILENT_READER:
             finding = _with_trend(queue, diagnoses[key], finding_of(depth, diagnoses[key], late))
             if finding is None and key in slow:
                 finding = _slow_call(*slow[key])

@@ -27,6 +27,7 @@ from .left_behind import (
     of_other_groups,
     unnamed_subscriptions,
 )
+from .outbox_queues import name_of, outbox_wait
 
 __all__ = [
     "Depth",
@@ -104,6 +105,7 @@ class Depth(QueueStatus, frozen=True, kw_only=True):
 
     `unstarted`: fetched messages that still wait, in a process or in the outbox, as far as that is known. `oldest`
     covers them too, but `waiting` does not. `may_be_paused`: the store with its pauses cannot be read.
+    `refused_name`: the name of the messages, if an outbox keeps them in this queue because their broker refuses them.
     """
 
     broker: str
@@ -112,6 +114,7 @@ class Depth(QueueStatus, frozen=True, kw_only=True):
     limit: str | None = ""
     unstarted: int = 0
     may_be_paused: bool = False
+    refused_name: str = ""
 
     @property
     def backlog(self) -> int | None:
@@ -157,7 +160,18 @@ async def read_depths(
         if only_subscribed and key not in shown and not is_dead:
             continue
         depths.append(left_behind.get(key) or _depth(queue, place, is_dead))
-    return depths
+    return [await _with_refused_name(connection, depth) for depth in depths]
+
+
+async def _with_refused_name(connection: Connection, depth: Depth) -> Depth:
+    """A held queue is named by a digest, so only its messages tell their name."""
+    wait = outbox_wait(depth.name)
+    if wait is not None and wait.state == "refused":
+        with suppress(BrokerError):  # a role may only have the right to count messages
+            messages = await Administration.of(connection).dead_letters(depth.name)
+            if oldest := await messages.list(1):
+                return msgspec.structs.replace(depth, refused_name=name_of(oldest[0]))
+    return depth
 
 
 async def _without_subscriber(

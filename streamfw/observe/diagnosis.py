@@ -17,6 +17,7 @@ from streamfw.util.printable import one_line
 from streamfw.util.quantities import age, counted, size
 
 __all__ = [
+    "SILENT_READER",
     "STATES",
     "WITHHELD",
     "Diagnosis",
@@ -54,6 +55,8 @@ STATES: Final = _BY_GRAVITY[:-1]
 """The states of a process, the gravest first. Only a broker's facts can leave a state ``unknown``."""
 UNREAD: Final = 300.0
 """Seconds without a sign of a consumer until it counts as gone. Consumers note their presence only now and then."""
+SILENT_READER: Final = "the process that read it is silent"
+"""The reason of a stopped queue that has no finding of its own, because that of its process names it."""
 WITHHELD: Final = "the log of the process has the reason, and so has --process"
 """In a stored report, it replaces a reason that may quote a message of another broker."""
 
@@ -177,13 +180,16 @@ def of_group(
     left_behind: bool = False,
     of_claims: Diagnosis | None = None,
     may_be_paused: bool = False,
+    has_silent_reader: bool = False,
 ) -> Diagnosis:
     """Return the state of a group by what its broker and its processes know. `left_behind`: see that module.
     `of_claims`: what the messages in work show, which counts only if nothing else knows of the retry.
-    `may_be_paused`: the pauses cannot be read."""
+    `may_be_paused`: the pauses cannot be read. `has_silent_reader`: the last report of a silent process names it."""
     of_broker = _stopped(queue) if left_behind else of_queue(queue, retries, more)
     if may_be_paused and of_broker.state == "stopped" and not left_behind:
         of_broker = Diagnosis("unknown", "no process reads it; it may be paused, but the store cannot be read")
+    elif has_silent_reader and not (of_processes or left_behind) and _shows_no_reader(queue, of_broker):
+        of_broker = Diagnosis("stopped", SILENT_READER, of_broker.ok and not (queue.waiting or queue.in_work))
     found = _with_cause(_joined(of_broker, of_processes), of_broker, queue.log)
     if of_claims is not None and found.state == "working" and not found.suspect:
         found = of_claims
@@ -191,6 +197,13 @@ def of_group(
         return found
     crashes = f"message {one_line(queue.crashed)} was in work during {queue.crashes} crashes"
     return msgspec.structs.replace(found, reason=f"{crashes}; {found.reason}", suspect=True)
+
+
+def _shows_no_reader(queue: QueueStatus, of_broker: Diagnosis) -> bool:
+    """The messages of a killed process may still count as in work, or wait for a retry."""
+    if of_broker.state in ("paused", "blocked"):
+        return False
+    return not queue.consumers
 
 
 def _joined(of_broker: Diagnosis, of_processes: Sequence[Diagnosis]) -> Diagnosis:

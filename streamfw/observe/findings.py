@@ -11,15 +11,15 @@ from typing import Final, NamedTuple
 
 from streamfw.contracts.limits import TASK_LOCKS
 from streamfw.util.printable import one_line
-from streamfw.util.quantities import age, counted
+from streamfw.util.quantities import age, counted, first_few
 from streamfw.util.wildcards import would_match
 
 from .depths import Depth
-from .diagnosis import Diagnosis, State, is_unread, log_backlog
+from .diagnosis import SILENT_READER, Diagnosis, State, is_unread, log_backlog
 from .left_behind import Command, advice_for, plain_command
 from .outbox_queues import RELAY, outbox_wait
 
-__all__ = ["LATE", "WORDS", "Finding", "finding_of", "sentence", "why_behind", "without_group"]
+__all__ = ["LATE", "WORDS", "Finding", "finding_of", "of_silent_process", "sentence", "why_behind", "without_group"]
 
 LATE: Final = 60.0
 """Seconds that a message may wait until its queue is behind."""
@@ -67,6 +67,8 @@ def finding_of(
         backlog = f" {_backlog(queue)}" if queue.backlog else ""
         reason = f"{sentence(diagnosis.reason)}{backlog} More consumers do not help against such a message."
         return Finding("crashes", f"{name} has a message that may kill its process", reason, grave)
+    if diagnosis.reason == SILENT_READER:
+        return None
     if state == "stopped":
         return _of_stopped(queue, diagnosis, command)
     if state == "paused":
@@ -84,7 +86,7 @@ def without_group(
     queue: Depth, read_names: Sequence[str], can_discard: bool, command: Command = plain_command
 ) -> Finding:
     """Return the finding for messages that no group reads. `read_names`: the names that have groups."""
-    if (wait := outbox_wait(queue.name)) is not None:
+    if (wait := outbox_wait(queue.name, queue.refused_name)) is not None:
         return Finding(wait.state, wait.title, f"{_backlog(queue)} {wait.advice}")
     if pattern := next((name for name in read_names if would_match(name, queue.name)), None):
         reason = (
@@ -98,6 +100,18 @@ def without_group(
     if can_discard:
         reason += f" `{command('purge', one_line(queue.name))}` discards what waits there."
     return Finding("no group", f"No group reads {queue.name}", reason)
+
+
+def of_silent_process(process: str, seconds: float, stopped: Sequence[tuple[Depth, Diagnosis]]) -> Finding:
+    """Return the one finding for a process whose report is `seconds` old, and for the queues that stopped with it."""
+    reason = f"Its last report is {age(seconds)} old. It was killed, is frozen, or cannot write to its database."
+    shown = [queue for queue, diagnosis in stopped if not diagnosis.ok or outbox_wait(queue.name) is None]
+    if shown:
+        shown.sort(key=lambda queue: -(queue.backlog or 0))
+        backlogs = [f"{queue.name} ({queue.group}) has {_backlog(queue).rstrip('.')}" for queue in shown]
+        reason += f" No other process reports on these queues: {first_few(backlogs, '; ')}. Start a worker for them."
+    grave = any(not diagnosis.ok for _, diagnosis in stopped)
+    return Finding("silent", f"Process {process} is silent", reason, grave)
 
 
 def _needs_attention(diagnosis: Diagnosis) -> bool:

@@ -9,8 +9,11 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-__all__ = ["RELAY", "OutboxWait", "outbox_wait"]
+from streamfw.message import Message
 
+__all__ = ["NAME_HEADER", "RELAY", "OutboxWait", "name_of", "outbox_wait"]
+
+NAME_HEADER: Final = "streamfw-outbox-name"
 RELAY: Final = "relay"
 """The usual group of these queues."""
 _NAME: Final = re.compile(r"outbox\..+?(\.to-[0-9a-f]{12}(?P<held>\.[0-9a-f]{12}(\.left)?)?)?", re.DOTALL)
@@ -24,14 +27,20 @@ class OutboxWait(NamedTuple):
     state: str
 
 
-def outbox_wait(name: str) -> OutboxWait | None:
+def outbox_wait(name: str, refused_name: str = "") -> OutboxWait | None:
     """Return why messages wait in the common queue of a broker, in a target's queue or in a held queue. None for any
-    other name."""
+    other name. `refused_name`: the name of the messages in a held queue."""
     match = _NAME.fullmatch(name)
     if match is None or name.endswith(".dead"):
         return None
     if match["held"]:
-        advice = "The relay's log names the reason. They are sent when the broker accepts them."
-        return OutboxWait(f"The broker refuses the outbox messages in {name}", advice, "refused")
+        advice = "They are sent when the broker accepts them. The relay's log names the reason and a remedy."
+        messages = f"messages to {refused_name!r}" if refused_name else "messages"
+        return OutboxWait(f"The broker refuses the outbox {messages} in {name}", advice, "refused")
     advice = "They are sent when an app with a relay for their broker runs."
     return OutboxWait(f"The outbox messages in {name} wait for a relay", advice, "no relay")
+
+
+def name_of(row: Message) -> str:
+    """Return the name of a row's message. Empty for a malformed row."""
+    return (row.headers.raw(NAME_HEADER) or b"").decode(errors="replace")

@@ -16,9 +16,10 @@ from msgspec.structs import replace
 
 from streamfw.broker import Connection
 from streamfw.contracts.store.processes import FORGOTTEN, ProcessStore
-from streamfw.util.quantities import age
 
-from .findings import Finding
+from .depths import Depth
+from .diagnosis import SILENT_READER, Diagnosis
+from .findings import Finding, of_silent_process
 from .http.reports import Report
 
 __all__ = ["Listed", "Processes", "Row", "joined", "read_listed"]
@@ -51,11 +52,15 @@ class Listed(NamedTuple):
         """Whether several reports are overdue."""
         return self.age >= SILENT
 
-    def silence(self) -> Finding:
-        """Describe a silent process."""
-        title = f"Process {self.report.pid} ({self.report.activity.host}) is silent"
-        why = "It was killed, is frozen, or cannot write to its database."
-        return Finding("silent", title, f"Its last report is {age(self.age)} old. {why}")
+    def reads(self, queue: Depth, broker: str | None = None) -> bool:
+        """Return whether the report names a queue. `broker`: its name in the app, or None for any."""
+        here = [one for one in self.report.activity.subscribers if broker in (None, one.broker)]
+        return any((one.name, one.group) == (queue.name, queue.group) for one in here)
+
+    def silence(self, states: Iterable[tuple[Depth, Diagnosis]]) -> Finding:
+        """Describe a silent process, together with those of its queues that have stopped."""
+        stopped = [(queue, state) for queue, state in states if state.reason == SILENT_READER and self.reads(queue)]
+        return of_silent_process(f"{self.report.pid} ({self.report.activity.host})", self.age, stopped)
 
 
 class Processes(NamedTuple):

@@ -108,6 +108,11 @@ class Held:
         """The number of held rows."""
         return self._count.total
 
+    def note_added(self, rows: int) -> None:
+        """Count new rows at once, because the app may stop before the next look."""
+        self._count.total += rows
+        self.wake()
+
     def wake(self) -> None:
         """Look at the held queues soon."""
         self._woken = True

@@ -28,6 +28,7 @@ from streamfw.deprecated.imports import keep_names
 from streamfw.errors import PublishError, Rejected
 from streamfw.inbox.publishes import new_stamp
 from streamfw.message import DUE, NO_HEADERS, SEND, STAMP, TOMBSTONE, Headers, Message, Outgoing, Unique, with_due
+from streamfw.observe.outbox_queues import NAME_HEADER, name_of
 from streamfw.outcome import Backoff
 
 from .ownership import Origin
@@ -49,7 +50,6 @@ __all__ = [
     "waits",
 ]
 
-_NAME: Final = "streamfw-outbox-name"
 _MORE: Final = "streamfw-outbox-options"
 SORTED: Final = "streamfw-outbox-sorted"  # see `sharing`
 LATE: Final = 5.0  # seconds in the outbox, after which a message takes its age along
@@ -154,11 +154,6 @@ def published_at(row: Message | Outgoing) -> float:
     return _options(row.headers.raw(_MORE)).at or (row.timestamp if isinstance(row, Message) else 0.0)
 
 
-def name_of(row: Message) -> str:
-    """Return the name of a row's message. Empty for a malformed row."""
-    return (row.headers.raw(_NAME) or b"").decode(errors="replace")
-
-
 def aged(headers: Headers, row: Message, now: float) -> Headers:
     """Return `headers` with the time of a row that has waited long, so that its message keeps its age."""
     if not 0 < row.timestamp < now - LATE or DUE in headers:
@@ -213,7 +208,7 @@ def row_of(
         )
     else:
         options = _usual(origin)
-    pairs = (*message.headers.pairs, (_NAME, message.name.encode("utf-8", "surrogateescape")), (_MORE, options))
+    pairs = (*message.headers.pairs, (NAME_HEADER, message.name.encode("utf-8", "surrogateescape")), (_MORE, options))
     return Outgoing(
         name=queue_of(broker),
         body=b"" if tombstone else message.body,
@@ -229,14 +224,14 @@ def _restored_headers(stored: tuple[tuple[str, bytes | None], ...]) -> tuple[str
     name = more = None
     pairs: list[tuple[str, bytes | None]] = []
     for pair in stored:
-        if pair[0] == _NAME:
+        if pair[0] == NAME_HEADER:
             name = pair[1]
         elif pair[0] == _MORE:
             more = pair[1]
         elif pair[0] != SORTED:
             pairs.append(pair)
     if not name:
-        raise ValueError(f"header {_NAME} is missing, so nobody knows where this message belongs")
+        raise ValueError(f"header {NAME_HEADER} is missing, so nobody knows where this message belongs")
     return name.decode(), Headers.of(tuple(pairs)) if pairs else NO_HEADERS, _options(more)
 
 

@@ -48,7 +48,8 @@ Outcomes = list[Outcome | None]
 
 class Relay(Component):
     """Sends the stored messages of `broker`. It stands among the middleware of its subscribers, so that it lives only
-    in processes that run them. The app sets `running`."""
+    in processes that run them. The app sets `running`. `forwarded` counts the messages that the broker has accepted in
+    this run."""
 
     running: Subscribers
 
@@ -67,6 +68,7 @@ class Relay(Component):
         self._reach: Reach | None = None
         self._senders: list[Callable[..., object]] = []  # the handlers that close their sources when it stands back
         self._stopped = Signal()
+        self.forwarded = 0
 
     def subscribers(self) -> list[Declaration]:
         """Return the subscriber of the common queue, and that of the target's own queue."""
@@ -114,6 +116,7 @@ class Relay(Component):
 
     async def begin(self, app: RunningApp) -> None:
         """See `Component.begin`."""
+        self.forwarded = 0
         if (origin := self._origin) is not None:
             me = KnownRelay(origin.app, origin.target, spelt(self._outbox.aliases), self._group, self._outbox.emit)
             sharing = Sharing(app.connection(self._outbox.store), self._queue, me)
@@ -215,8 +218,8 @@ class Relay(Component):
 
         if sorts:
             self._sorting.worked()
-        if self._held is not None and any(sharing.is_held(queue) for _, queue in leaving):
-            self._held.wake()
+        if self._held is not None and (held := sum(sharing.is_held(queue) for _, queue in leaving)):
+            self._held.note_added(held)
         return outcomes_after_success(fates)
 
     def _retry_blocks_others(self, look: Look) -> bool:
@@ -297,6 +300,7 @@ class Relay(Component):
             if refusal is None or (isinstance(refusal, Unroutable) and message.is_reply):  # the requester is gone
                 continue
             answers[place] = DeadLetter(f"{type(refusal).__name__}: {refusal}") if is_final(refusal) else refusal
+        self.forwarded += answers.count(None)
         return answers
 
     def _is_own(self, row: Message) -> bool:

@@ -82,7 +82,7 @@ async def test_a_process_is_listed_until_its_drain(url):
     async with shop(url).running() as app:
         await until_listed(app, is_in("idle"))
         out = await status(shop(url))
-        assert re.search(rf"{os.getpid()} +{re.escape(__version__)} .* 1 +0/3 +ready", out), out
+        assert re.search(rf"{os.getpid()} +{re.escape(__version__)} .* 1 +0/3 +ready +orders \(shop\)", out), out
         assert json.loads(await status(shop(url), "--json"))[0]["state"] == "idle"
         assert "idle" in (await asyncio.to_thread(runner(), "status", "--broker", url))[1]
         assert "Processes" not in await status(shop(url, "bank"))
@@ -103,9 +103,40 @@ async def test_a_silent_process_is_named_and_then_forgotten(url, monkeypatch):
         await until_listed(app)
         monkeypatch.setattr(presence, "SILENT", -1)
         out = await status(shop(url))
-        assert ") is silent. Its last report" in out and "unknown" in out
+        assert ") is silent. Its last report" in out and "stopped" in out
         monkeypatch.setattr(presence, "FORGOTTEN", -1)
         assert "is silent" not in await status(shop(url))
+
+
+@on_databases
+async def test_a_killed_worker_and_its_queues_are_one_finding(url, monkeypatch):
+    async with shop(url).running() as app:
+        await until_listed(app, is_in("idle"))
+        (last,) = await app.connection().processes()
+        killed = app.snapshot().run_id
+    monkeypatch.setattr(presence.Listed, "is_silent", property(lambda one: one.report.activity.run_id == killed))
+    async with app.running(subscribe=False):
+        await app.connection().note_process(killed, last.report)
+        await app.publish_many("orders", [1, 2])
+
+    out = await status(shop(url))
+    (finding,) = [line for line in out.splitlines() if line.endswith(".")]
+    assert re.search(r"is silent.*orders \(shop\) has 2 messages waiting", finding)
+    assert "unknown" not in out
+    async with visiting(shop(url)) as visitor:
+
+        async def overview():
+            text = text_of(await visitor.get("/"))
+            return "orders (shop) has 2 messages waiting" in text and text
+
+        page = await eventually(overview)
+        assert "1 problem" in page and "--process" not in page
+        assert "<td>orders (shop)</td>" in (await visitor.get("/subscribers")).text
+
+    async with app.running():
+        await until_listed(app, lambda listed: sum(bool(one.report.activity.subscribers) for one in listed) == 2)
+        out = await status(shop(url))
+    assert "is silent" in out and "Start a worker" not in out
 
 
 @pytest.mark.slow

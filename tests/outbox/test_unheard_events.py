@@ -1,6 +1,10 @@
 """A publisher can allow events that nobody hears, on each broker and through the outbox."""
 
 import asyncio
+import re
+import shlex
+import sys
+from types import SimpleNamespace
 from typing import Annotated
 
 import pytest
@@ -12,6 +16,8 @@ from streamfw.jobs import Jobs
 from streamfw.outbox import Outbox
 from streamfw.testing import TestApp
 from tests.helpers import eventually, pumps_of
+from tests.unit.jobs.kit import store_url
+from tests.unit.kept_broker import runner
 
 BROKERS = [
     "memory",
@@ -87,6 +93,44 @@ async def test_the_relay_discards_the_event_and_goes_on_with_its_key(rabbit, tmp
 
         await eventually(is_empty)
         assert app.build().publish_paths["default"].transmitter.refused == 0
+
+
+@pytest.mark.parametrize("store", ["sqlite", "postgres", "mysql"])
+async def test_status_and_the_log_show_a_refused_message(store, request, tmp_path, monkeypatch, caplog):
+    caplog.set_level("INFO")
+    brokers = {"default": f"sqlite:///{tmp_path}/queues.db", "db": store_url(store, request)}
+    app = App(name="billing", brokers=brokers, outbox=Outbox("db", always=True), strict_names=True)
+    async with app.running():
+        await app.publish("receipts", 1)
+        await eventually(lambda: "streamfw create-groups" in caplog.text)
+    assert "the outbox: 0 forwarded, 0 dead letters, 1 refused by the broker and kept" in caplog.text
+
+    monkeypatch.setitem(sys.modules, "unheard_shop", SimpleNamespace(app=app))
+    _, out, _ = await asyncio.to_thread(runner(), "status", "--app", "unheard_shop:app")
+    assert re.search(r"receipts +\(outbox\) +1 .*refused", out), out
+    assert "refuses the outbox messages to 'receipts'" in out and ": empty" not in out
+
+    mailed = []
+
+    @app.subscriber("receipts")
+    async def mail(number: int) -> None:
+        mailed.append(number)
+
+    async with app.running():
+        await eventually(lambda: mailed)
+    assert "the outbox: 1 forwarded, 0 dead letters\n" in caplog.text
+
+
+@pytest.mark.rabbit
+def test_the_remedy_of_a_first_publish_works(rabbit, monkeypatch):
+    @subscriber("orders")
+    async def ship(number: int) -> None: ...
+
+    monkeypatch.setitem(sys.modules, "unheard_shop", SimpleNamespace(app=App(ship, name="shop")))
+    publish = ["publish", "orders", "1", "--app", "unheard_shop:app", "--broker", rabbit.url]
+    (remedy,) = re.findall("`streamfw (.*?)`", runner()(*publish)[2])
+    assert runner()(*shlex.split(remedy.replace("MODULE:APP", "unheard_shop:app").replace("URL", rabbit.url)))[0] == 0
+    assert runner()(*publish)[0] == 0
 
 
 def test_a_job_needs_a_subscriber():

@@ -9,12 +9,16 @@ import pytest
 
 from streamfw import App, subscriber
 from streamfw.cli.output import console, table
+from streamfw.cli.status_tables import Reading, show_queues
+from streamfw.observe.depths import Depth
+from streamfw.observe.diagnosis import Diagnosis
 from tests.helpers import eventually
 from tests.unit.kept_broker import runner
 
 
 @pytest.mark.parametrize("width", [40, 80, 120])
-def test_no_table_breaks_a_word(width, monkeypatch, capsys):
+@pytest.mark.parametrize("keeps_columns", [False, True])
+def test_no_table_breaks_a_word(width, keeps_columns, monkeypatch, capsys):
     monkeypatch.setenv("COLUMNS", str(width))
     chance = random.Random(width)
 
@@ -25,12 +29,30 @@ def test_no_table_breaks_a_word(width, monkeypatch, capsys):
         columns = chance.randint(1, 10)
         rows = [[text() for _ in range(columns)] for _ in range(3)]
         shown = table(*rows[0])
+        shown.keeps_columns = keeps_columns
         for row in rows[1:]:
             shown.add_row(*row)
         console().print(shown)
         out = capsys.readouterr().out
         assert {word for row in rows for cell in row for word in cell.split()} <= set(out.replace(":", "").split()), out
         assert max(map(len, out.splitlines())) <= width
+
+
+@pytest.mark.parametrize("name", ["orders", "payments.authorized", "x" * 70])
+@pytest.mark.parametrize("waiting", [987, 1_234_567])
+@pytest.mark.parametrize("rated", [[], [SimpleNamespace(handled_rate=1500.0, failed_rate=2.5)]])
+def test_status_stays_a_table_at_80_columns(name, waiting, rated, monkeypatch, capsys):
+    monkeypatch.setenv("COLUMNS", "80")
+    numbers = {"waiting": waiting, "delayed": 3, "in_work": 8, "oldest": 12.5, "consumers": 2}
+    depth = Depth(name=name, group="shipping", broker="redis://", dead_letters=False, **numbers)
+    show_queues([Reading(depth, Diagnosis("retrying", ""), rated)])
+    lines = capsys.readouterr().out.splitlines()
+
+    def end_of(word):
+        return next(line.index(word) + len(word) for line in lines if word in line.split())
+
+    assert end_of("waiting") == end_of(f"{waiting:,}")
+    assert end_of(name) <= max(map(len, lines)) <= 80
 
 
 async def test_relays_do_not_count_as_subscribers(tmp_path, monkeypatch, caplog):
