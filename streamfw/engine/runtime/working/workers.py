@@ -104,7 +104,8 @@ class WorkerPool:
         self._end_not_acked, self._forget, self._worker_idle = events.not_acked, events.forget, events.idle_worker
         self._on_failure, self.warn, self.goes_down = events.failed, events.warn, events.goes_down
         self._to_settle, self._done = to_settle, done
-        self._spare = self._marked = False
+        self._spare = False
+        self._slice_owner: Slot | None = None  # the last worker that has begun a slice in this turn of the loop
         self._slice, self._slice_end = max(SLICE / plan.workers, 1e-4), 0.0  # each of n workers may use one per turn
         self._alarm: asyncio.TimerHandle | None = None
 
@@ -301,11 +302,16 @@ class WorkerPool:
         return not any(message.lost for message in slot.messages)
 
     async def _pass(self, slot: Slot) -> float:
-        """End a slice, and return the time. Let the loop turn once, unless it has done so during the slice."""
+        """End a slice, and return the time. Let the loop turn once, unless this worker has suspended since it began
+        its last slice.
+
+        Handlers that wake together thus each free one payload and decode the next. If all freed theirs first, the
+        following allocations would start the garbage collector.
+        """
         has_reserved = bool(slot.holds) and slot.holds[0].lane is None  # that message must begin at once
-        if self._marked and not has_reserved:
+        if self._slice_owner is slot and not has_reserved:
             await one_turn()
-        return self._new_slice()
+        return self._new_slice(slot)
 
     async def rest(self) -> None:
         """Wait for work."""
@@ -336,18 +342,17 @@ class WorkerPool:
                 return
             self._spare = self.idle.pop().set()
 
-    def _new_slice(self) -> float:
-        """Begin a slice. `_unmark` runs at the next turn of the loop. After a handler has suspended, its worker need
-        not yield as well."""
-        if not self._marked:
-            self._marked = True
-            self._loop.call_soon(self._unmark)
+    def _new_slice(self, slot: Slot) -> float:
+        """Begin a slice, and return the time."""
+        if self._slice_owner is None:
+            self._loop.call_soon(self._note_turn)
+        self._slice_owner = slot
         now = self.clock()
         self._slice_end = now + self._slice
         return now
 
-    def _unmark(self) -> None:
-        self._marked = False
+    def _note_turn(self) -> None:
+        self._slice_owner = None
 
     def retire(self, slot: Slot) -> None:
         """Replace a task that has changed."""

@@ -200,8 +200,9 @@ async def test_what_a_worker_is_about_to_begin_is_held_and_dropped_too() -> None
     async with pumping(handle, source, workers=2, ordered=True) as rig:
         worker_pool = rig.pump.worker_pool
 
-        def always_over() -> float:
-            worker_pool._marked, worker_pool._slice_end = True, -1.0
+        def always_over(slot) -> float:
+            worker_pool._slice_owner = slot
+            worker_pool._slice_end = -1.0
             return worker_pool.clock()
 
         worker_pool._new_slice = always_over  # type: ignore[method-assign]

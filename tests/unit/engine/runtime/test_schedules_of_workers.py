@@ -140,6 +140,22 @@ async def test_a_handler_that_has_waited_costs_no_further_turn_of_the_loop(kind)
     assert seen == ["1@0 2@1", "1@0 2@1 3@2"]
 
 
+@pytest.mark.parametrize("kind", ["single", "batch"])
+async def test_neither_do_handlers_that_wake_together(kind):
+    async def wait(given):
+        await answered.wait()
+        block(0.01)
+        asyncio.get_running_loop().call_soon(lambda: begun.append(len(scene.begun.split())))
+
+    answered = asyncio.Event()
+    begun = []
+    async with playing("1 2 3 4 5 6", dict.fromkeys("123", wait), workers=3, **KINDS[kind]) as scene:
+        await until(1)
+        answered.set()
+        await scene.to_the_end()
+    assert begun == [6, 6, 6]
+
+
 @pytest.mark.parametrize("kind", [{}, {"batch": Batch(2)}, {"shared": (2, 100)}], ids=KINDS)
 async def test_each_attempt_gets_the_original_content(kind):
     async def spoil(given):
