@@ -441,7 +441,10 @@ def _has_changed_nothing(facts: Statement, sql: str, result: CursorResult[Any]) 
 
 
 def _note_stream(scope: Scope, result: CursorResult[Any]) -> None:
-    if scope.host.dialect.name in ("mysql", "mariadb") and has_unread_rows(result):
+    if not has_unread_rows(result):
+        return
+    scope.ledger.has_cursor = True
+    if scope.host.dialect.name in ("mysql", "mariadb"):
         scope.is_streaming = partial(has_unread_rows, result)
 
 
