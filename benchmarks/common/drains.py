@@ -111,7 +111,6 @@ def grid(
 
 
 def section(run: Run) -> str:
-    """Return the cases that the opening table lacks. Of the grid, the page shows only one worker and eight."""
+    """Return the cases that are neither in the table of overheads nor in the grid."""
     grid_cases = {f"{shape}: {who}" for shape in GRID for who in (HAND, SOURCE, OURS)}
-    shown = {f"{shape}: {who}" for shape in (ONE, EIGHT) for who in (HAND, OURS)}
-    return table([case for case in uncompared(run) if case.name not in grid_cases - shown])
+    return table([case for case in uncompared(run) if case.name not in grid_cases])

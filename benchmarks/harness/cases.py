@@ -116,7 +116,7 @@ class Scenario:
 
 @dataclass(frozen=True)
 class Headline:
-    """A row of the table that opens the page: a label, and the names of up to three cases."""
+    """A row of the table of overheads: a label, and the names of up to three cases."""
 
     work: str
     ours: str

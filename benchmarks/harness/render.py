@@ -18,7 +18,6 @@ from .tables import (
     disturbed,
     filled,
     headline,
-    lead,
     legend,
     setting,
     table,
@@ -29,34 +28,33 @@ from .tables import (
 
 DOCS, README = ROOT / "docs", ROOT / "README.md"
 CHARTS = DOCS / "charts"
-IN_README = ("postgres", "mysql", "sqlite", "kafka", "rabbit", "redis", "path")
-"""The scenarios whose first headline the README shows."""
 _BY_SECTION = ("RabbitMQ", "MySQL", "MariaDB")  # runs may have had different ones, so each section names its own
 _FIGURES = re.compile(r"(?<=<!-- figures -->\n).*?(?=<!-- /figures -->)", re.DOTALL)
 _RANGE = re.compile(r"([\d,.]+) \(([\d,.]+)–([\d,.]+)\)(†?)")
-_NARROW = 0.2  # the sections leave out a range whose ends are this near to the median
+_NARROW = 0.2  # the page leaves out a range whose ends are this near to the median
 _NONE = "`make bench` measures streamfw on your machine, beside its peers and loops written by hand.\n"
-_IN_SHORT = f"Each figure is the median ratio of messages per second in at least {ROUNDS} rounds.\n"
 _OPENING = """\
-This page compares streamfw's speed with a loop that is written by hand for the same work, and with a *peer*: another
-library for that work. A ratio above 1 means that streamfw is faster. The handlers do next to nothing, so a real service
-will see smaller differences. Ratios also change with the disk and the number of cores.
+This page compares streamfw with *peers*, which are other libraries for the same work, and with loops written by hand.
+A ratio above 1 favours streamfw. Ratios change with the disk and the number of cores.
+"""
+_OVERVIEW = """\
+## Overhead with empty handlers
 
-This table has the main results, and the sections below say how each was measured.
+These ratios compare messages per second. **The peers here are not the fastest**: the large ratios come from peers that
+settle each message separately. Real handlers shrink the differences. The sections below describe each work.
 """
 _METHOD = f"""\
 ## Method
 
-- A figure is the median of at least {ROUNDS} rounds. The lowest and the highest round follow in parentheses.
-  The sections leave these out if both are within {_NARROW * 100:.0f} % of the median.
+- A figure is the median of at least {ROUNDS} rounds. The lowest and the highest round follow in parentheses,
+  unless both are within {_NARROW * 100:.0f} % of the median.
 - Rounds alternate the order of the cases. A ratio compares two cases within each round.
-- A difference that is marked {SAME} can still be real. If the whole range of a ratio of speeds is below 1,
-  streamfw was slower in every round.
+- A difference that is marked {SAME} can still be real.
 - {BOUND} marks a *server-bound* case: the client waited for the server for more than half of the time.
   After a ratio, the mark means that the loop by hand or the peer waited that long.
 - *CPU µs* is the CPU time per message of the clients and the server together. They share one machine.
 - A case is measured for at least {SECONDS:g} s per round, until the outcome of its last message is stored.
-  A backlog has a fixed size, and is refilled if it runs out before that.
+  A backlog has a fixed size, and is refilled if it runs out before that, unless its section says "once per round".
 - A case is measured again if other processes and the hypervisor take more than {ALLOWED * 100:.0f} % of a core.
 - `make bench` measures everything, `ARGS=kafka` chooses one scenario, and `ARGS=--help` lists the options.
   [benchmarks.json](benchmarks.json) has all samples, also of cases that this page leaves out.
@@ -68,22 +66,28 @@ def files(runs: Mapping[str, Run]) -> dict[Path, str]:
     for run in runs.values():
         if objections := run.objections():
             raise ValueError(f"the run of {run.scenario!r} cannot be published: {'; '.join(objections)}")
-    sections, rows, chief = [], [], []
+    leading, sections, rows = [], [], []
     titles: dict[tuple[str, str], list[str]] = {}
     found: dict[Path, str] = {}
     for name in scenarios.names():
         module = scenarios.module(name)
         if hasattr(module, "pages"):
             found |= {DOCS / path: text for path, text in module.pages(runs).items()}
-        if name in runs:
-            sections.append(_RANGE.sub(_if_wide, _section(runs[name])))
-            origin = commit(runs[name]), setting(runs[name])
-            titles.setdefault(origin, []).append(module.scenario(runs[name].loop).title)
-            some = _headlines(runs[name])
-            rows += some
-            if some and name in IN_README:
-                chief.append(lead(runs[name], scenarios.headlines(name)[0]))
-    opening = f"{_OPENING}\n{_with_legend(filled(rows))}\n{_origins(titles)}" if runs else _NONE
+        if name not in runs:
+            continue
+        section = _RANGE.sub(_if_wide, _section(runs[name]))
+        if hasattr(module, "readme"):
+            found[README] = _readme_with(module.readme(runs[name]))
+            leading.append(section)
+        else:
+            sections.append(section)
+        origin = commit(runs[name]), setting(runs[name])
+        titles.setdefault(origin, []).append(module.scenario(runs[name].loop).title)
+        rows += _headlines(runs[name])
+    if rows:
+        leading.append(f"{_OVERVIEW}\n{_RANGE.sub(_if_wide, filled(rows))}")
+    body = "\n".join([*leading, *sections])
+    opening = f"{_OPENING}{wrapped(legend(body))}\n{_origins(titles)}" if runs else _NONE
     used = sorted(
         {one for run in runs.values() for one in versions(run) if not one.startswith(_BY_SECTION)}, key=str.lower
     )
@@ -92,9 +96,12 @@ def files(runs: Mapping[str, Run]) -> dict[Path, str]:
         method.append(wrapped(load))
     if used:
         method.append(wrapped(f"Versions: {', '.join(used)}."))
-    found[DOCS / "project/benchmarks.md"] = "\n".join(["# Benchmarks\n", opening, *sections, *method])
-    figures = f"{filled(chief)}\n{_IN_SHORT}" if chief else _NONE
-    return found | {README: _FIGURES.sub(lambda _: f"\n{figures}\n", README.read_text())}
+    found[DOCS / "project/benchmarks.md"] = "\n".join(["# Benchmarks\n", opening, body, *method])
+    return found
+
+
+def _readme_with(figures: str) -> str:
+    return _FIGURES.sub(lambda _: f"\n{figures}\n", README.read_text())
 
 
 def preview(run: Run) -> str:
@@ -133,18 +140,15 @@ def _origins(titles: Mapping[tuple[str, str], list[str]]) -> str:
         return wrapped(f"All figures were measured at commit {only}, on one machine: {machine}.")
     commits, machines = (len(set(values)) for values in zip(*titles, strict=True))
     warning = f"**The figures come from {_counted(commits, 'commit')} and {_counted(machines, 'machine')}.**"
-    advice = "Each figure describes the code of its commit. Compare figures only if they share a row of this table."
+    advice = "Compare figures only if they share a row of this table."
     rows = [
         {"sections": "; ".join(sections), "commit": measured, "machine": machine}
-        for (measured, machine), sections in titles.items()
+        for (measured, machine), sections in sorted(titles.items(), key=lambda item: len(item[1]))
     ]
+    if max(map(len, titles.values())) > 1:
+        rows[-1]["sections"] = "all others"
     return f"{wrapped(f'{warning} {advice}')}\n{filled(rows)}"
 
 
 def _counted(number: int, noun: str) -> str:
     return f"one {noun}" if number == 1 else f"{number} {noun}s"
-
-
-def _with_legend(rows: str) -> str:
-    note = f"Each figure is a median, with the range of its rounds. {legend(rows)}"
-    return f"{rows}\n{wrapped(' '.join(note.split()))}"

@@ -82,7 +82,7 @@ def _row(case: CaseResult) -> dict[str, str]:
 
 
 def uncompared(run: Run) -> list[CaseResult]:
-    """Return the cases without those that the opening table has already."""
+    """Return the cases without those that the table of overheads has already."""
     rows = scenarios.headlines(run.scenario)
     shown = {name for row in rows for name in (row.by_hand, row.peer)}
     shown |= {row.ours for row in rows if not run.case(row.ours).samples[0].extra}
@@ -104,13 +104,6 @@ def headline(run: Run, row: Headline) -> dict[str, str]:
         "peer": row.peer.rpartition(": ")[2],
         "times the peer": times(row.peer),
     }
-
-
-def lead(run: Run, row: Headline) -> dict[str, str]:
-    """Return the README's cells of a headline: only the ratio to the peer, in words if the rounds cannot tell."""
-    ours, peer = run.case(row.ours).speeds, run.case(row.peer).speeds
-    times = "about equal" if indistinguishable(ours, peer) else number(median(ratios(ours, peer)))
-    return {"work": row.work, "peer": row.peer.rpartition(": ")[2], "times the peer": times}
 
 
 def verdicts(run: Run) -> str:
@@ -166,4 +159,4 @@ def versions(run: Run) -> set[str]:
     """Return the servers and peers, each with its version."""
     named = " ".join(case.name for case in run.cases).lower()
     peers = {name: version for name, version in run.versions.items() if name in named and name != "redis"}
-    return {f"{name} {value}".removeprefix("server ") for name, value in (run.facts | peers).items()}
+    return {f"{name} {value}".removeprefix("server ") for name, value in (peers | run.facts).items()}

@@ -2,8 +2,9 @@
 
 It has ``scenario(loop)``, which returns a `Scenario`. It may have:
 
-- ``HEADLINES``: its rows in the table that opens docs/project/benchmarks.md.
+- ``HEADLINES``: its rows in the table of overheads in docs/project/benchmarks.md.
 - ``section(run)``: its tables for docs/project/benchmarks.md, in place of the usual one.
+- ``readme(run)``: the README's figures, which stay as they are without a published run. Its section opens the page.
 - ``pages(runs)``: more files to render, as texts by their path below docs/. It gets all published runs, or none.
 
 Rendering imports it, so it imports peers only when it runs.
@@ -47,5 +48,5 @@ def module(name: str) -> ModuleType:
 
 
 def headlines(name: str) -> list[Headline]:
-    """Return a scenario's rows of the opening table."""
+    """Return a scenario's rows of the table of overheads."""
     return list(getattr(module(name), "HEADLINES", ()))

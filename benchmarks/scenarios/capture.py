@@ -41,7 +41,7 @@ def scenario(loop: str) -> Scenario:
 
 
 def section(run: Run) -> str:
-    """Return the cost of each relay's own process. The opening table has the speed."""
+    """Return the cost of each relay's own process. The table of overheads has the speed."""
     rows = []
     for case in run.cases:
         costs = {name: figure(case.extra(name)) for name in case.samples[0].extra}

@@ -159,8 +159,8 @@ def scenario(loop: str) -> Scenario:
 
     about = (
         "A task of `django.tasks` doubles a number, and its result is stored. In *run*, the backend's own command "
-        "empties a backlog, one task at a time. In *enqueue*, one process enqueues tasks one by one, either with a "
-        "commit for each or inside `atomic()`. All backends have persistent connections, and do not log successful "
+        "empties a backlog, one task at a time. In *enqueue*, one process enqueues tasks one by one, with a "
+        "commit for each. All backends have persistent connections, and do not log successful "
         "tasks. The peers commit twice per task. streamfw and the loop by hand claim many tasks at once, and store "
         "many results with one commit. The case *in child processes* is streamfw with the option `run_in`."
     )
@@ -175,6 +175,8 @@ def section(run: Run) -> str:
     """Return the table for the page."""
     rows = []
     for case in run.cases:
+        if not case.name.startswith(("run:", "enqueue:")):
+            continue
         ours = run.case(f"{case.name.partition(':')[0]}: {OURS}")
         times = "" if case.name == ours.name else ratio(ours.speeds, case.speeds)
         rows.append([case.name, rate(case), times, figure(case.cpu_us)])

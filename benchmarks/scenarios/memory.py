@@ -7,15 +7,16 @@ from contextlib import contextmanager
 
 import msgspec
 
-from benchmarks.common.drains import ONE, Backlog, pair
+from benchmarks.common.drains import HAND, ONE, OURS, Backlog, pair
 from benchmarks.common.source_loop import drain_source, open_source
 from benchmarks.common.tally import Tally, jobs
-from benchmarks.harness import Case, Scenario
+from benchmarks.harness import Case, Headline, Scenario
 from streamfw.broker import Subscription
 from streamfw.memory.broker import MemoryBroker
 from streamfw.message import Outgoing
 
 ROWS = 100_000
+HEADLINES = [Headline("Memory: backlog", f"drain: {OURS}", f"drain: {HAND}")]
 
 
 def scenario(loop: str) -> Scenario:

@@ -32,7 +32,8 @@ __all__ = ["HEADLINES", "scenario", "section"]
 STANDARD, OWN = "streamfw_message", ruststream.TABLE
 ROWS = 30_000
 HEADLINES = [
-    Headline("MySQL: backlog in an own table", *(f"own table: {who}" for who in (OURS, HAND, ruststream.NAME)))
+    Headline("MySQL: backlog", f"{EIGHT}: {OURS}", f"{EIGHT}: {HAND}"),
+    Headline("MySQL: backlog in an own table", *(f"own table: {who}" for who in (OURS, HAND, ruststream.NAME))),
 ]
 _FILL: Final = {
     STANDARD: f"insert into {STANDARD} (consumer, created, message_id, body) select 1, 0, uuid(), body",

@@ -12,7 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-from benchmarks.common.drains import HAND, ONE, OURS, Backlog, against, drain, grid, pair, section
+from benchmarks.common.drains import EIGHT, HAND, ONE, OURS, Backlog, against, drain, grid, pair, section
 from benchmarks.common.queue import MAX_BODY
 from benchmarks.common.source_loop import CLAIM
 from benchmarks.common.tally import Tally
@@ -32,7 +32,8 @@ LEASE, STANDARD = 30, "streamfw_message"
 ROWS = 50_000
 GOAL = 0.8  # times the speed of the loop by hand
 HEADLINES = [
-    Headline("SQLite: backlog in an own table", *(f"own table: {who}" for who in (OURS, HAND, ruststream.NAME)))
+    Headline("SQLite: backlog", f"{EIGHT}: {OURS}", f"{EIGHT}: {HAND}"),
+    Headline("SQLite: backlog in an own table", *(f"own table: {who}" for who in (OURS, HAND, ruststream.NAME))),
 ]
 _BODIES: Final = """
 with recursive numbers(g) as (select 1 union all select g + 1 from numbers where g < ?),

@@ -27,7 +27,7 @@ def consume(work: Work) -> None:
         consumer_group=plan.group,
         auto_offset_reset="earliest",
         commit_interval=COMMIT_INTERVAL,
-        commit_every=CLAIM if plan.is_real else 0,  # a commit flushes the sink
+        commit_every=CLAIM if plan.is_real else 0,  # or the sink would get the whole backlog before the window
         loglevel="ERROR",
         consumer_extra_config=SETTINGS,
         producer_extra_config=NO_TELEMETRY,

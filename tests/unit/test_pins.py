@@ -28,6 +28,17 @@ def test_each_requirement_has_a_pin_in_its_range():
             assert versions and all(map(requirement.specifier.contains, versions)), f"{requirement}: run `make pins`"
 
 
+def test_each_package_of_the_benchmarks_sides_has_a_pin_in_its_range():
+    def lines_of(name):
+        lines = (ROOT / "benchmarks/sides" / name).read_text().splitlines()
+        return [line for line in lines if not line.startswith("#")]
+
+    pins = dict(line.split("==") for line in lines_of("requirements.txt"))
+    for requirement in map(Requirement, lines_of("requirements.in")):
+        version = pins.get(requirement.name)
+        assert version and requirement.specifier.contains(version), f"{requirement}: run `make pins`"
+
+
 def write_wheel(folder, name, version):
     with zipfile.ZipFile(folder / f"{name}-{version}-py3-none-any.whl", "w") as wheel:
         info = f"{name}-{version}.dist-info"

@@ -92,8 +92,8 @@ ONCE = Comparison(
 RABBIT = Comparison(
     "RabbitMQ",
     "RabbitMQ",
-    Side(OURS, "ours", 30_000, 10_000),
-    (Side("pika loop", "with_pika", 30_000, 10_000), Side("aiormq loop", "with_aiormq", 30_000, 10_000)),
+    Side(OURS, "ours", 60_000, 20_000),
+    (Side("pika loop", "with_pika", 60_000, 20_000), Side("aiormq loop", "with_aiormq", 30_000, 10_000)),
 )
 REDIS = Comparison(
     "Redis",
@@ -101,9 +101,9 @@ REDIS = Comparison(
     Side(OURS, "ours", 150_000, 15_000),
     (
         Side("redis-py loop", "with_redis", 150_000, 15_000),
-        Side("FastStream batches", "with_faststream_redis", 30_000, 10_000, "with_faststream_redis"),
+        Side("FastStream batches", "with_faststream_redis", 60_000, 10_000, "with_faststream_redis"),
         Side("taskiq", "with_taskiq", 4000, 4000, "with_taskiq"),
-        Side("streaq", "with_streaq", 2000, 2000, "with_streaq"),
+        Side("streaq", "with_streaq", 1500, 1500, "with_streaq"),
     ),
 )
 COMPARISONS = (KAFKA, POSTGRES, JOBS, ONCE, RABBIT, REDIS)

@@ -18,13 +18,16 @@ def drain(server: Server, side: Side, plan: Plan) -> Sample:
     """Measure from the end of the warm-up to the last stored outcome. The wait for a commit timer does not count."""
     with server.backlog(side, plan) as backlog, consuming(side.module, backlog.plan) as consumer:
         consumer.expect(WARM)
-        with Window(server.pid, [consumer.pid], watching=True) as window:
+        window = Window(server.pid, [consumer.pid], watching=True)
+        with Window(backlog.watcher, watching=True) as polling, window:
             consumer.resume()
             consumer.expect(COMPLETE)
             if not server.settles_by_timer:
                 _wait_until_settled(backlog, pause=0.01)
         _wait_until_settled(backlog)
-    return window.sample(plan.count - plan.warm)
+    sample = window.sample(plan.count - plan.warm)
+    sample.server -= polling.sample(0).server
+    return sample
 
 
 def idle(server: Server, side: Side, plan: Plan) -> Sample:

@@ -17,27 +17,33 @@ ABOUT = (
     "once. The first tenth and Kafka's last commit are not measured. The empty handler takes 100 bytes through "
     f"msgspec. {_REAL} Up to {AT_ONCE} run at once. In *exactly once*, {TRANSACTIONS} run at once, and each also "
     "inserts a row through SQLAlchemy. DBOS also records each workflow, and sleeps in threads.\n\n"
-    f"A *loop* reads batches of up to {CLAIM} messages, and has no retries or dead letters. Quix Streams runs the real "
-    "handler in a batching sink. `benchmarks/sides` has each program with its settings."
+    f"streamfw's handler gets single messages. A *loop* works on batches of up to {CLAIM}, without retries or dead "
+    "letters. Quix Streams runs the real handler in a batching sink. `benchmarks/sides` has all settings."
+)
+_IN_SHORT = (
+    "Each figure is the peer's CPU time per message, server included, divided by streamfw's. Above 1, streamfw needs "
+    f"less. {_REAL} In *exactly once*, handlers also insert a row. streamfw's handlers get single messages. "
+    "The loops are written by hand, without retries or dead letters."
 )
 
 
 def section(run: Run) -> str:
-    """Return a row for each side, and the idle CPU."""
-    rows = [_row(run, comparison, side) for comparison in COMPARISONS for side in comparison.sides]
+    """Return a row for each peer, and the idle CPU."""
+    rows = [_row(run, comparison, side) for comparison in COMPARISONS for side in comparison.peers]
     ours, quix = (figure(run.case(KAFKA.case(IDLE, side)).extra(IDLE_CPU)) for side in (KAFKA.ours, QUIX))
     idle = f"An idle Kafka subscriber takes {ours} ms of CPU per second, and {QUIX.name} {quix}, without the server."
     return f"{filled(rows)}\n{wrapped(idle)}"
 
 
 def _row(run: Run, comparison: Comparison, side: Side) -> dict[str, str]:
-    cells = {"case": f"{comparison.work}: {side.name}"}
+    cells = {"peer": f"{comparison.work}: {side.name}"}
     for handler in HANDLERS:
         cpu = _cpu(run, comparison, handler, side)
         ours = _cpu(run, comparison, handler, comparison.ours)
         cells[f"{handler}: {CPU}"] = figure(cpu)
-        cells[f"{handler}: times streamfw"] = "" if side is comparison.ours else ratio(cpu, ours)
-    cells[f"{REAL}: messages/s"] = figure(run.case(comparison.case(REAL, side)).speeds)
+        cells[f"{handler}: times streamfw"] = ratio(cpu, ours)
+    speeds = [run.case(comparison.case(REAL, library)).speeds for library in (comparison.ours, side)]
+    cells[f"{REAL}: elapsed time, times streamfw"] = ratio(*speeds)
     return cells
 
 
@@ -49,8 +55,7 @@ def readme(run: Run) -> str:
         frameworks = [side for side in comparison.peers if side.is_framework]
         if len(frameworks) > 1:
             rows.append({"work": f"{comparison.work} frameworks", **_best(run, comparison, frameworks)})
-    unit = "Each figure is the peer's CPU time per message, server included, divided by streamfw's."
-    return f"{filled(rows)}\n{wrapped(f'{unit} Above 1, streamfw needs less. {_REAL}')}"
+    return f"{filled(rows)}\n{wrapped(_IN_SHORT)}"
 
 
 def _best(run: Run, comparison: Comparison, peers: Sequence[Side]) -> dict[str, str]:

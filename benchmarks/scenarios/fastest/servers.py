@@ -26,10 +26,11 @@ from .processes import Incomplete, fill
 
 
 class Backlog(NamedTuple):
-    """Messages that wait. The plan has their address."""
+    """Messages that wait. The plan has their address. `watcher` is the server's process that answers `is_settled`."""
 
     plan: Plan
     is_settled: Callable[[], bool]
+    watcher: int | None = None
 
 
 class Server(ABC):
@@ -90,7 +91,8 @@ class Postgres(Server):
             sql.execute("vacuum analyze")
             sql.execute(sales.TABLE)
             asyncio.run(self._facts.administer("checkpoint"))
-            yield Backlog(plan, lambda: not sql.execute(f"select 1 from {side.unsettled} limit 1").fetchall())
+            unsettled = f"select 1 from {side.unsettled} limit 1"
+            yield Backlog(plan, lambda: not sql.execute(unsettled).fetchall(), sql.info.backend_pid)
         if side.written:
             rows = asyncio.run(queue.ask(plan.url, f"select count(*) from {side.written}"))
             if rows != plan.count:

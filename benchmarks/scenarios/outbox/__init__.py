@@ -56,7 +56,7 @@ def scenario(loop: str) -> Scenario:
             ]
 
     about = (
-        f"{WORKERS} tasks each insert a row and publish in one transaction. In the opening table, all sides do that in "
+        f"{WORKERS} tasks each insert a row and publish in one transaction. In the table of overheads, all sides use "
         "an ORM session of SQLAlchemy. The relay sends stored messages to RabbitMQ, whose CPU is not counted.\n\n"
         f"In *delivery*, {WORKERS} tasks publish to RabbitMQ without a transaction, and one worker acknowledges. "
         "A plain publish waits for the broker's confirm. With `Tracked`, it waits for a copy in Postgres instead, "

@@ -20,7 +20,7 @@ from benchmarks.harness.loops import blocking
 from benchmarks.harness.tables import figure, filled, ratio, wrapped
 
 from .by_hand import ByHand
-from .measuring import MEDIAN, P99, PER_CPU, backlog, steady
+from .measuring import MEDIAN, PER_CPU, backlog, steady
 from .ours import Joined, Ours
 from .peer import Peer
 from .shop import KAFKA, POSTGRES, RABBIT, Route, Shop
@@ -78,11 +78,11 @@ ABOUT = (
     "has one relay and no leases, and notifies only in steady traffic. FastStream uses faststream-outbox, which needs "
     "SQLAlchemy, and that loop's inbox. "
     f"A backlog has {CHIEF.orders} orders with SQLAlchemy, and {Work(ASYNCPG, POSTGRES, BACKLOG).orders:,} with "
-    "asyncpg. Unlike in other sections, it is emptied only once per round.\n\n"
+    "asyncpg. It is emptied once per round.\n\n"
     "streamfw does more than the loop by hand. It keeps more indexes, for the order by key and the expiry of marks. "
     "It also checks in each transaction that it still has the message, and that the handler has not committed.\n\n"
     "`python -m benchmarks.costs path Postgres` counts the statements, round trips and index entries. "
-    "The ratios below compare orders per CPU second, while the opening table compares elapsed time."
+    "The ratios below compare orders per CPU second. The wait is measured as in *Steady traffic*."
 )
 
 
@@ -130,7 +130,7 @@ def scenario(loop: str) -> Scenario:
 
 
 def section(run: Run) -> str:
-    """Return the costs of each work, and the waits of all sides in steady traffic."""
+    """Return the costs of each work, and streamfw's wait in steady traffic."""
 
     def values(work: Work, who: str, measure: str = PER_CPU) -> list[float]:
         return run.case(f"{work}: {who}").extra(measure)
@@ -138,20 +138,15 @@ def section(run: Run) -> str:
     def costs(work: Work) -> dict[str, str]:
         ours = values(work, OURS)
         times = {f"times {other}": ratio(ours, values(work, other)) for other in work.others}
-        return {"work": str(work), PER_CPU: figure(ours), **times}
+        return {
+            "work": str(work),
+            PER_CPU: figure(ours),
+            **times,
+            "median wait, ms": figure(values(work, OURS, MEDIAN)),
+        }
 
-    def waits(work: Work) -> dict[str, str]:
-        cells = {"work": str(work)}
-        for who in (OURS, *work.others):
-            cells[f"{who}: median"] = figure(values(work, who, MEDIAN))
-            cells[f"{who}: p99"] = figure(values(work, who, P99))
-        return cells
-
-    between = (
+    joined = (
         "In the first row, a handler that opens its own session under `Sessions(join=True)` reaches "
-        f"{ratio(values(CHIEF, JOINED), values(CHIEF, OURS))} times the figure of a session parameter.\n\n"
-        "The next table has the milliseconds from just before an order's transaction until its handler starts. "
-        f"At {USUAL} orders per second, a round is so short that its p99 is its longest wait."
+        f"{ratio(values(CHIEF, JOINED), values(CHIEF, OURS))} times the figure of a session parameter."
     )
-    steady_works = [work for work in WORKS if work.rate != BACKLOG]
-    return "\n".join([filled(list(map(costs, WORKS))), wrapped(between), filled(list(map(waits, steady_works)))])
+    return f"{filled(list(map(costs, WORKS)))}\n{wrapped(joined)}"

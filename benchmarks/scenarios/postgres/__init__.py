@@ -27,7 +27,7 @@ ROWS, FEW = 100_000, 10_000
 LEASE, LOCK, PGQUEUER = f"{EIGHT}: {OURS}", f"row locks: {OURS}", f"{EIGHT}: pgqueuer"
 _OTHER_FORMS: dict[str, Form] = {f"own table, row locks: {OURS}": "rowlock", f"own table, advisory: {OURS}": "advisory"}
 HEADLINES = [
-    Headline("Postgres: backlog", LEASE, f"{EIGHT}: {HAND}", PGQUEUER),
+    Headline("Postgres: backlog", LEASE, f"{EIGHT}: {HAND}"),
     Headline("Postgres: backlog by row locks", LOCK, f"row locks: {HAND}"),
     Headline("Postgres: publish", *(f"publish: {who}" for who in (OURS, HAND, "pgqueuer"))),
     Headline("Postgres: backlog in an own table", *(f"own table: {who}" for who in (OURS, HAND, ruststream.NAME))),

@@ -347,7 +347,7 @@ def test_a_run_goes_on_after_failures_and_publishes_the_scenarios_that_worked(pr
     page = (directory / "project/benchmarks.md").read_text()
     assert "## A kafka" in page and "3 rounds" in page and not re.search("broken|absent|fail", page)
     assert "| ≈1.0 | Peer | 50 |" in " ".join(page.split())
-    assert "| Work | Peer | 50 |" in " ".join((directory / "README").read_text().split())
+    assert "Peer" not in (directory / "README").read_text()  # it shows only the fastest peers
 
 
 def test_a_finished_run_is_published_later_without_measuring(project):
@@ -374,6 +374,5 @@ def test_the_pages_are_what_the_document_says():
         assert path.read_text() == text, f"{path.name}: render it again with `python -m benchmarks render`"
 
 
-def test_a_full_run_takes_at_most_100_minutes_and_the_readme_has_seven_figures():
+def test_a_full_run_takes_at_most_100_minutes():
     assert sum(scenarios.module(name).scenario("asyncio").minutes for name in scenarios.names()) <= 100
-    assert len(render.IN_README) <= 7
