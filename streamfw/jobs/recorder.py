@@ -143,7 +143,8 @@ class JobRecorder:
         async def call_recorded(message: Any) -> Any:
             batch, slot = isinstance(message, MessageBatch), SLOT.get()
             deliveries: Sequence[Delivery] = message.messages if batch else (message,)
-            progress, attempts = Progress(deliveries[0].message_id), list[Attempt]()
+            progress = Progress(deliveries[0].message_id)
+            attempts: list[Attempt] = []
             try:
                 instead = await self._admit(deliveries, slot, progress, attempts)
             except BrokerError as error:

@@ -57,6 +57,13 @@ def _records(value: Sequence[bytes | None]) -> list[Record]:
     return found
 
 
+def _array(column: Sequence[object]) -> list[object]:
+    """Return the array for a column. ``unnest`` pads an empty one with nulls, which asyncpg is slow to encode."""
+    if column.count(None) == len(column):
+        return []
+    return list(column)
+
+
 class PostgresRecords(Records):
     """See `Records`. `write` runs a statement, and `reader` returns the connection for all others, after it
     has checked a part of the schema, if one is given. In a transaction there is no `reader`, and `write` also runs the
@@ -86,7 +93,7 @@ class PostgresRecords(Records):
 
     def _columns(self, records: Sequence[Record]) -> list[list[object]]:
         rows = map(msgspec.structs.astuple, sorted(records, key=attrgetter("key")))
-        columns = [list(column) for column in zip(*rows, strict=True)]
+        columns = [_array(column) for column in zip(*rows, strict=True)]
         return columns[:_WRITTEN] + columns[-2:] if self._has_details else columns[:_WRITTEN]
 
     async def add(self, records: Sequence[Record]) -> Collection[str]:
