@@ -98,6 +98,7 @@ class Held:
         self._names: dict[str, HeldName] = {}  # by lane
         self._filled: set[str] = set()  # the lanes with rows
         self._count = HeldCount(store)
+        self._added = 0  # rows that came after the last count began
         self._signal = Signal()
         self._woken = self._stopping = self.stands_back = False
         self.reason: str | None = None
@@ -105,12 +106,12 @@ class Held:
 
     @property
     def count(self) -> int:
-        """The number of held rows."""
-        return self._count.total
+        """The number of held rows. It is no sum, because the last count may have seen the added rows."""
+        return max(self._count.total, self._added)
 
     def note_added(self, rows: int) -> None:
         """Count new rows at once, because the app may stop before the next look."""
-        self._count.total += rows
+        self._added += rows
         self.wake()
 
     def wake(self) -> None:
@@ -154,6 +155,7 @@ class Held:
 
     async def _go_through(self) -> bool:
         """Send the rows that are due. Return whether there were new ones, or some are left to send."""
+        self._added = 0
         sweep = _Sweep(sorted(set(map(self._sharing.target_queue, (await self._sharing.look()).held))))
         is_busy = await self._survey(sweep.targets)
         began = time.monotonic()
@@ -303,6 +305,7 @@ class Held:
             await self._sharing.bury(dead)
         if ended := [row for row, answer in tried if not isinstance(answer, PublishError)]:
             await self._store.remove_read({row.id: messages[row.id] for row in ended})
+        self._added = max(0, self._added - len(ended))
         for row in ended:
             self._count.removed(row.queue, row.id)
         return tried

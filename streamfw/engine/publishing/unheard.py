@@ -23,7 +23,7 @@ def judged(message: Outgoing, error: PublishError | None, in_code: bool = True) 
     advice = "; check the name, and start the subscriber's app first, or run `streamfw create-groups MODULE:APP` for it"
     if in_code:
         publisher = f"Publisher({message.name!r}, allow_unroutable=True)"
-        advice += f". To discard messages without a subscriber, use {publisher}, or give app.publish that option"
+        advice += f". To discard new messages without a subscriber, use {publisher}, or give app.publish that option"
     if not str(error).endswith(advice):  # several messages may share one error
         error.args = (f"{error}{advice}",)
     return error

@@ -290,3 +290,13 @@ async def test_rows_are_counted_again_after_enough_changes_or_time(added, is_out
     assert count.total == 100 + added - is_exact
     await count.update([])
     assert count.total == 0
+
+
+@pytest.mark.parametrize("is_counted", [False, True])
+@in_virtual_time
+async def test_added_rows_count_once_before_the_next_look(is_counted):
+    process = Process("ak1 ak2", a=UNHEARD)
+    if is_counted:
+        await process.run_for(0.01)
+    process.held.note_added(2)
+    assert process.held.count == 2
