@@ -9,7 +9,7 @@ import asyncio
 import logging
 import os
 import time
-from collections.abc import Callable, Container, Hashable, Mapping
+from collections.abc import Callable, Container, Mapping
 from typing import Final
 
 from msgspec.structs import replace
@@ -31,9 +31,8 @@ __all__ = ["Listing", "keeper_of"]
 
 logger = logging.getLogger("streamfw")
 EVERY = 5.0  # seconds between two reports
-LOOK = 1.0  # seconds between two looks for news that should not wait so long
+LOOK = 1.0  # seconds between two looks for a new phase or pause, which need no snapshot
 REFUSED = 15.0  # seconds between two attempts without the table or the right
-_MANY: Final = 50  # subscribers; with more, a snapshot costs too much to look for news between two reports
 _REMOVING: Final = 1.5  # seconds that the end of a process waits for its database
 
 
@@ -49,8 +48,15 @@ class Listing:
     """Writes the row into the broker `keeper` until `close`. A program that ends within `LOOK` writes nothing."""
 
     def __init__(
-        self, built: Built, keeper: str, connection: Callable[[str], Connection], snapshot: Callable[[], AppSnapshot]
+        self,
+        built: Built,
+        keeper: str,
+        connection: Callable[[str], Connection],
+        snapshot: Callable[[], AppSnapshot],
+        phase: Callable[[], str],
     ) -> None:
+        self._built = built
+        self._phase = phase
         self._keeper = keeper
         self._connection = connection
         self._snapshot = snapshot
@@ -59,7 +65,7 @@ class Listing:
             name for name, broker in built.brokers.items() if same_broker(broker.address(), address)
         )
         self._previous = Activity()
-        self._news: Hashable = None
+        self._news: tuple[str, list[int]] | None = None
         self._due = 0.0
         self._may_have_row = False
         self._has_warned = False
@@ -82,10 +88,7 @@ class Listing:
         is_last = self._is_closing
         pause = LOOK
         try:
-            app = self._snapshot()
-            await self._write(app)
-            if len(app.subscribers) > _MANY:
-                pause = EVERY
+            await self._write()
         except BrokerRefused as error:
             pause = REFUSED
             if not self._has_warned:
@@ -95,13 +98,18 @@ class Listing:
             logger.debug("the report of this process was not stored: %s", error)
         return DONE if is_last else pause
 
-    async def _write(self, app: AppSnapshot) -> None:
+    async def _write(self) -> None:
+        news = self._phase(), [id(one) for one in self._built.subscribers if one.paused]
+        is_due = news != self._news or time.monotonic() >= self._due
+        if not is_due and not self._is_closing:
+            return
+
+        app = self._snapshot()
         store = ProcessStore.of(self._connection(self._keeper))
         if self._is_closing or not self._may_have_row:  # the first call removes the rows of killed processes
             await store.note_process(app.run_id, None)
             self._may_have_row = True
-        news = app.phase, tuple((one.paused, one.diagnosis.ok) for one in app.subscribers)
-        if self._is_closing or (news == self._news and time.monotonic() < self._due):
+        if self._is_closing:
             return
 
         due = time.monotonic() + EVERY - LOOK / 2

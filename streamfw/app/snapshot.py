@@ -33,7 +33,8 @@ def snapshot_of(name: str, built: Built | None, run: AppRun | None) -> AppSnapsh
     """Return the snapshot of an app. `run` is None while it does not run."""
     failure = None if run is None else run.failure
     subscribers = () if built is None else tuple(_subscriber(one, built, run) for one in list(built.subscribers))
-    if phase := _phase(run):
+    phase = "" if run is None else run.phase()
+    if phase:
         subscribers = tuple(map(_in_transition, subscribers))
     return AppSnapshot(
         name=name,
@@ -64,14 +65,6 @@ def with_totals(app: AppSnapshot, built: Built | None, run: AppRun | None) -> Ap
 
 def _group_is_paused() -> Diagnosis:
     return Diagnosis("paused", f"its group is paused, so it takes no messages until `{program()} resume`")
-
-
-def _phase(run: AppRun | None) -> str:
-    if run is None or run.failure is not None:
-        return ""
-    if run.draining:
-        return "draining"
-    return "" if run.started else "starting"
 
 
 def _in_transition(one: SubscriberSnapshot) -> SubscriberSnapshot:

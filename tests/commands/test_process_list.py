@@ -307,6 +307,14 @@ async def test_a_file_that_cannot_be_written_is_named_once(url, tmp_path, caplog
     assert caplog.text.count("create files beside its database") == 1
 
 
+async def test_a_pause_is_reported_before_the_next_report_is_due(url, monkeypatch):
+    monkeypatch.setattr(listing, "EVERY", 600)
+    async with shop(url).running() as app:
+        await until_listed(app)
+        await app.pause("ship")
+        await until_listed(app, is_in("paused"))
+
+
 @pytest.mark.slow
 async def test_a_hundred_processes(url, monkeypatch):
     monkeypatch.setattr(listing, "EVERY", 5)

@@ -325,14 +325,15 @@ async def test_the_calls_of_a_start_grow_with_the_tenants(in_lifespan):
 
 
 @pytest.mark.slow
-async def test_many_tenants_are_looked_at_only_for_a_report(tmp_path, monkeypatch):
+@pytest.mark.parametrize("count", [1, 51])
+async def test_tenants_are_looked_at_only_for_a_report(tmp_path, monkeypatch, count):
     monkeypatch.setattr(listing, "LOOK", 0.01)
     monkeypatch.setattr(listing, "EVERY", 600)
-    app = app_of(hang, 51, f"sqlite:///{tmp_path}/queues.db")
+    app = app_of(hang, count, f"sqlite:///{tmp_path}/queues.db")
     snapshot = app.snapshot
     taken = []
     monkeypatch.setattr(app, "snapshot", lambda: taken.append(1) or snapshot())
     async with app.running():
         await eventually(lambda: taken)
         await asyncio.sleep(0.5)
-        assert len(taken) == 1
+        assert len(taken) <= 2, "one during the start, and one after it"
