@@ -40,8 +40,8 @@ A ratio above 1 favours streamfw. Ratios change with the disk and the number of 
 _OVERVIEW = """\
 ## Overhead with empty handlers
 
-These ratios compare messages per second. **The peers here are not the fastest**: the large ratios come from peers that
-settle each message separately. Real handlers shrink the differences. The sections below describe each work.
+These ratios compare messages per second. **Most of these peers are not the fastest**, and batching explains much of the
+distance. Real handlers shrink it. The sections below describe each work.
 """
 _METHOD = f"""\
 ## Method

@@ -12,12 +12,13 @@ from typing import Any, Final
 
 import asyncmy
 
-from benchmarks.common.drains import EIGHT, HAND, ONE, OURS, Backlog, against, drain, grid, pair, section
+from benchmarks.common.drains import EIGHT, HAND, ONE, OURS, Backlog, against, drain, grid, pair
 from benchmarks.common.queue import LEASE, MAX_BODY
 from benchmarks.common.source_loop import CLAIM
 from benchmarks.common.tally import Tally
 from benchmarks.common.versions import mysql_version
-from benchmarks.harness import Case, Headline, Sample, Scenario
+from benchmarks.harness import Case, Headline, Run, Sample, Scenario
+from benchmarks.harness.tables import ratio
 from benchmarks.peers import ruststream
 from streamfw.brokerkit.leases.rows import new_token
 from streamfw.brokerkit.sql.standard_rows import _RECOVERED, StandardRows
@@ -45,6 +46,13 @@ select g, json_object('id', g, 'customer', concat('customer-', g % 1000), 'quant
 from (select a.n * 1000 + b.n + 1 g from digits a, digits b
   where a.n * 1000 + b.n < {rows} and a.n <= {rows} / 1000) numbers
 """
+
+
+def section(run: Run) -> str:
+    """Return the comparison of the two forms."""
+    locks = run.case(f"row locks: {OURS}")
+    leases = run.case(f"{EIGHT}: {OURS}")
+    return f"Row locks have {ratio(locks.speeds, leases.speeds)} times the speed of leases."
 
 
 def scenario(loop: str) -> Scenario:

@@ -18,7 +18,8 @@ ABOUT = (
     f"msgspec. {_REAL} Up to {AT_ONCE} run at once. In *exactly once*, {TRANSACTIONS} run at once, and each also "
     "inserts a row through SQLAlchemy. DBOS also records each workflow, and sleeps in threads.\n\n"
     f"streamfw's handler gets single messages. A *loop* works on batches of up to {CLAIM}, without retries or dead "
-    "letters. Quix Streams runs the real handler in a batching sink. `benchmarks/sides` has all settings."
+    "letters. Quix Streams runs the real handler in a batching sink. `benchmarks/sides` has all settings. "
+    "A ratio is the peer's figure divided by streamfw's."
 )
 _IN_SHORT = (
     "Each figure is the peer's CPU time per message, server included, divided by streamfw's. Above 1, streamfw needs "
@@ -40,10 +41,10 @@ def _row(run: Run, comparison: Comparison, side: Side) -> dict[str, str]:
     for handler in HANDLERS:
         cpu = _cpu(run, comparison, handler, side)
         ours = _cpu(run, comparison, handler, comparison.ours)
-        cells[f"{handler}: {CPU}"] = figure(cpu)
-        cells[f"{handler}: times streamfw"] = ratio(cpu, ours)
+        cells[f"CPU ratio, {handler}"] = ratio(cpu, ours)
     speeds = [run.case(comparison.case(REAL, library)).speeds for library in (comparison.ours, side)]
-    cells[f"{REAL}: elapsed time, times streamfw"] = ratio(*speeds)
+    cells[f"time ratio, {REAL}"] = ratio(*speeds)
+    cells[f"peer's {CPU}, {REAL}"] = figure(_cpu(run, comparison, REAL, side))
     return cells
 
 
@@ -68,7 +69,7 @@ def _best(run: Run, comparison: Comparison, peers: Sequence[Side]) -> dict[str, 
         figures[f"{handler} handler"] = number(times)
         if name not in names:
             names.append(name)
-    return {"fastest peer measured": " / ".join(names), **figures}
+    return {"peer with the least CPU": " / ".join(names), **figures}
 
 
 def _cpu(run: Run, comparison: Comparison, handler: str, side: Side) -> list[float]:

@@ -20,7 +20,7 @@ from benchmarks.harness.loops import blocking
 from benchmarks.harness.tables import figure, filled, ratio, wrapped
 
 from .by_hand import ByHand
-from .measuring import MEDIAN, PER_CPU, backlog, steady
+from .measuring import PER_CPU, backlog, steady
 from .ours import Joined, Ours
 from .peer import Peer
 from .shop import KAFKA, POSTGRES, RABBIT, Route, Shop
@@ -82,7 +82,7 @@ ABOUT = (
     "streamfw does more than the loop by hand. It keeps more indexes, for the order by key and the expiry of marks. "
     "It also checks in each transaction that it still has the message, and that the handler has not committed.\n\n"
     "`python -m benchmarks.costs path Postgres` counts the statements, round trips and index entries. "
-    "The ratios below compare orders per CPU second. The wait is measured as in *Steady traffic*."
+    "The ratios below compare orders per CPU second."
 )
 
 
@@ -130,20 +130,15 @@ def scenario(loop: str) -> Scenario:
 
 
 def section(run: Run) -> str:
-    """Return the costs of each work, and streamfw's wait in steady traffic."""
+    """Return the costs of each work."""
 
-    def values(work: Work, who: str, measure: str = PER_CPU) -> list[float]:
-        return run.case(f"{work}: {who}").extra(measure)
+    def values(work: Work, who: str) -> list[float]:
+        return run.case(f"{work}: {who}").extra(PER_CPU)
 
     def costs(work: Work) -> dict[str, str]:
         ours = values(work, OURS)
         times = {f"times {other}": ratio(ours, values(work, other)) for other in work.others}
-        return {
-            "work": str(work),
-            PER_CPU: figure(ours),
-            **times,
-            "median wait, ms": figure(values(work, OURS, MEDIAN)),
-        }
+        return {"work": str(work), PER_CPU: figure(ours), **times}
 
     joined = (
         "In the first row, a handler that opens its own session under `Sessions(join=True)` reaches "

@@ -72,7 +72,7 @@ def scenario(loop: str) -> Scenario:
         f"{ROWS:,} messages of 105 bytes wait in the queue table, and are claimed by lease. Commits sync to disk, and "
         "autovacuum is off. The loop by hand runs the broker's statements on one connection, and its workers share "
         f"claims of {CLAIM} messages. It settles one claim before it makes the next, while streamfw does both at "
-        "once.\n\nA case has 8 workers unless it names another number. In *publish*, "
+        "once.\n\nA case has 8 workers. In *publish*, "
         "streamfw gets single messages from 100 tasks, while the others store 100 messages per call. In *reply*, the "
         f"handler's result is committed into a second table. {peers.SETTINGS} {ruststream.SETTINGS}"
     )
