@@ -5,7 +5,8 @@ Theory of operation
     ``engine.connect()`` returns a *guest*: a further connection of SQLAlchemy on the host's driver connection. Sessions
     get their connections that way, whoever makes them.
 
-    - `connections`: the guest and the host, and the hooks into SQLAlchemy.
+    - `connections`: the guest and the host.
+    - `hooks`: lets SQLAlchemy hand out guests.
     - `scope`: the guests of one message or batch, from its first middleware to its verdict.
     - `ledger`: gives the transactions of guests their meaning, with savepoints.
     - `turns`: keeps the guests of concurrent tasks from overlapping.
