@@ -276,6 +276,58 @@ async def test_a_retry_finds_the_stored_members_of_a_collection(site, maker, loa
 
 
 @on("sqlite")
+@pytest.mark.parametrize("is_loaded_before", [True, False])
+async def test_a_collection_keeps_its_filter_and_its_order(site, maker, is_loaded_before):
+    query = select(Shop).join(Shop.rules).where(Rule.id < 3).order_by(Rule.id.desc())
+    shops = []
+
+    async def load():
+        found = await session.scalars(query.options(contains_eager(Shop.rules)))
+        shops.append(found.unique().one())
+        await session.commit()
+
+    async def handler(n: int):
+        if is_loaded_before:
+            await session.execute(text("update rule set shop_id = 1"))
+        await load()
+
+    open_shop(site)
+    async with maker(expire_on_commit=False) as session:
+        if is_loaded_before:
+            await load()
+        await sales(site, maker, handler)
+    assert [rule.id for rule in shops[-1].rules] == [2, 1]
+
+
+@on("sqlite")
+async def test_a_kept_object_has_its_earlier_value_without_a_fetch(site, maker):
+    async def handler(n: int):
+        account.balance -= 1
+        await session.commit()
+
+    async with maker(expire_on_commit=False) as session:
+        account = await session.get(Account, 1)
+        await session.commit()
+        await sales(site, maker, handler, [1, 2, 3], workers=1)
+    assert balances(site)[1] == 97
+
+
+@on("sqlite")
+async def test_a_failure_reloads_no_object_that_it_has_left_alone(site, maker):
+    async def handler(n: int):
+        await session.get(Account, 404)
+        await session.commit()
+
+    sent = []
+    async with maker(expire_on_commit=False) as session:
+        cached = list(await session.scalars(select(Account)))
+        await session.commit()
+        event.listen(session.sync_session, "do_orm_execute", sent.append)
+        await sales(site, maker, handler)
+    assert (len(sent), [account.balance for account in cached]) == (2, [100, 100])
+
+
+@on("sqlite")
 async def test_a_kept_row_stays_readable_when_the_retry_closes_its_session(site, blocking_maker):
     session = blocking_maker(expire_on_commit=False)
     settings = session.get(Account, 2)

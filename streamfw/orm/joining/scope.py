@@ -151,6 +151,7 @@ class Scope:
         call = self._visit().call
         if not uses or uses[-1].call != call:
             uses.append(SessionUse(threading.get_ident() if self.blocking else None, call, self.changed_tables))
+            uses[-1].note_begin(session)
         return uses[-1]
 
     def _mark_sessions_stale(self, since: int = -1) -> None:

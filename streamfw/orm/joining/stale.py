@@ -1,7 +1,7 @@
 """Corrects the objects of a session that outlives a rolled-back attempt, such as a scoped session.
 
 The session believes in its commits, so the retry would trust objects that the database does not have. Inserted objects
-are expunged, and written attributes are expired. Any other value may have been read after an undone write. Those are
+are expunged, and written attributes are restored or expired. What the attempt has read may show an undone write. It is
 loaded again when a later call first uses the session, because async code and detached objects cannot bear an expiry.
 
 A blocking session is not thread-safe, and its thread may serve another message by now. So the rollback only marks it.
@@ -11,14 +11,14 @@ A later call undoes its flushes: at its start if it runs in that thread, or else
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from contextlib import suppress
 from itertools import count
 from typing import Final
 from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy.exc import InvalidRequestError
-from sqlalchemy.orm import InstanceState, Session
+from sqlalchemy.orm import InstanceState, LoaderCallableStatus, Session
 from sqlalchemy.orm.attributes import flag_modified, instance_state, set_committed_value
 from sqlalchemy.orm.collections import collection_adapter
 
@@ -45,6 +45,19 @@ class SessionUse:
         self.written: WeakKeyDictionary[InstanceState[object], set[str]] = WeakKeyDictionary()
         self.deleted_keys: set[object] = set()
         self.undone_at = 0
+        self.began = moment()
+        self.before: dict[InstanceState[object], dict[str, object]] = {}
+
+    def note_begin(self, session: Session) -> None:
+        """Note the values that were loaded before the call. Its rollback cannot make them wrong."""
+        if not session.expire_on_commit:
+            self.before = {state: state.dict | state.committed_state for state in session.identity_map.all_states()}
+
+    def untouched(self, state: InstanceState[object]) -> set[str]:
+        """Return the attributes that the call has neither loaded nor written."""
+        before = self.before.get(state, {})
+        same = {name for name in before.keys() & state.dict.keys() if before[name] is state.dict[name]}
+        return same.difference(self.written.get(state, ()))
 
     def note_flush(self, session: Session) -> None:
         """Note the written attributes. The others of an updated object stay readable after a rollback."""
@@ -88,6 +101,18 @@ class SessionUse:
         unflushed = set(state.mapper.attrs.keys()) - state.unmodified
         if names or unflushed:
             session.expire(state.object, names | unflushed)
+        if self.thread is None:  # async code cannot read an expired attribute
+            self._restore_columns(state, names | unflushed)
+
+    def _restore_columns(self, state: InstanceState[object], names: set[str]) -> None:
+        for name, value in self.before.get(state, {}).items():
+            if name in names and name in state.mapper.column_attrs and _can_restore(value):
+                set_committed_value(state.object, name, value)
+
+
+def _can_restore(value: object) -> bool:
+    """A mutable value, such as that of a JSON column, may have been changed in place."""
+    return isinstance(value, Hashable) and not isinstance(value, LoaderCallableStatus)
 
 
 _undone: Final[WeakKeyDictionary[Session, list[SessionUse]]] = WeakKeyDictionary()
@@ -96,6 +121,8 @@ _lock: Final = threading.Lock()
 
 def mark_stale(session: Session, use: SessionUse, before_use: Callable[[Session], None]) -> None:
     """Note the rollback of `use`. `before_use` must call `correct_if_stale`."""
+    if any(other.undone_at > use.began for other in _undone.get(session, ())):
+        use.before.clear()  # it may have the writes of that other call
     if use.thread is None and not private.has_connection(session):
         use.undo(session, discards_changes=True)
     with _lock:
@@ -134,7 +161,7 @@ def correct_if_stale(session: Session, call_began: int) -> None:
     loaded = [(state.object, _to_reload(state, uses)) for state in states if not state.expired]
     collections = [(state.object, _collections_to_keep(state, uses)) for state in states]
     for state in states:
-        _expire_unchanged(session, state)
+        _expire_unchanged(session, state, _untouched(state, uses))
     if session.expire_on_commit:
         return  # its program expects expired objects
     for instance, names in loaded:
@@ -144,14 +171,14 @@ def correct_if_stale(session: Session, call_began: int) -> None:
     deleted_keys = {key for use in uses for key in use.deleted_keys}
     for instance, members in collections:
         for name, before in members.items():
-            _keep_filter(instance, name, deleted_keys | {instance_state(one).key for one in before})
+            _keep_filter(instance, name, before, deleted_keys)
 
 
 def _collections_to_keep(state: InstanceState[object], uses: list[SessionUse]) -> dict[str, list[object]]:
     """Return the members of the collections that have a filter, or that the attempt cannot have shortened."""
     written = {name for use in uses for name in use.written.get(state, ())}
     changed_tables = {name for use in uses for name in use.changed_tables}
-    unwritten = state.unmodified.intersection(state.dict) - written
+    unwritten = state.unmodified.intersection(state.dict) - written - _untouched(state, uses)
     members = {}
     for name, relationship in state.mapper.relationships.items():
         if not relationship.uselist or name not in unwritten:
@@ -162,11 +189,17 @@ def _collections_to_keep(state: InstanceState[object], uses: list[SessionUse]) -
     return members
 
 
-def _keep_filter(instance: object, name: str, keys: set[object]) -> None:
-    """A refresh forgets the criteria that a collection was loaded with, so only deleted members may return."""
-    if name in vars(instance):
-        present = collection_adapter(vars(instance)[name])
-        set_committed_value(instance, name, [one for one in present if instance_state(one).key in keys])
+def _keep_filter(instance: object, name: str, before: list[object], deleted_keys: set[object]) -> None:
+    """A refresh forgets the criteria and the order that a collection was loaded with. Only deleted members may return,
+    and only the database knows their places."""
+    if name not in vars(instance):
+        return
+    present = {instance_state(one).key: one for one in collection_adapter(vars(instance)[name])}
+    keys = [instance_state(one).key for one in before]
+    if not deleted_keys.isdisjoint(present):
+        allowed = deleted_keys.union(keys)
+        keys = [key for key in present if key in allowed]
+    set_committed_value(instance, name, [present[key] for key in keys if key in present])
 
 
 def _changed(state: InstanceState[object]) -> set[str]:
@@ -177,7 +210,11 @@ def _changed(state: InstanceState[object]) -> set[str]:
 def _to_reload(state: InstanceState[object], uses: list[SessionUse]) -> set[str]:
     written = {name for use in uses for name in use.written.get(state, ())}
     never_loaded = state.unloaded - written
-    return state.unmodified - never_loaded
+    return state.unmodified - never_loaded - _untouched(state, uses)
+
+
+def _untouched(state: InstanceState[object], uses: list[SessionUse]) -> set[str]:
+    return set.intersection(*(use.untouched(state) for use in uses))
 
 
 def _expire_all_but_key(session: Session, state: InstanceState[object]) -> None:
@@ -187,12 +224,12 @@ def _expire_all_but_key(session: Session, state: InstanceState[object]) -> None:
     state.dict.update(key)
 
 
-def _expire_unchanged(session: Session, state: InstanceState[object]) -> None:
-    if not state.modified:
+def _expire_unchanged(session: Session, state: InstanceState[object], untouched: set[str]) -> None:
+    if not state.modified and not untouched:
         _expire_all_but_key(session, state)
         return
     unchanged = state.unmodified
     for name in (state.dict.keys() - unchanged).intersection(state.mapper.column_attrs.keys()):
         flag_modified(state.object, name)  # a flush would skip a value that equals the undone one
-    if unchanged:
-        session.expire(state.object, unchanged)
+    if doubtful := unchanged - untouched:
+        session.expire(state.object, doubtful)
