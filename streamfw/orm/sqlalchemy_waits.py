@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 from sqlalchemy import Engine, event
@@ -20,13 +21,14 @@ def report_waits_of(engine: Engine) -> None:
     vars(dialect)["streamfw_reports"] = True
     for name in ("do_ping", "do_commit", "do_rollback"):
         vars(dialect)[name] = partial(as_round_trip, getattr(dialect, name))
-    event.listen(engine, "do_connect", _connecting, insert=True)
+    vars(dialect)["connect"] = partial(_connect, dialect.connect)  # a new listener would fail a connecting thread
     if not event.contains(Pool, "checkout", _checked_out):  # the listeners of all pools run before those of one
         event.listen(Pool, "checkout", _checked_out, insert=True)
 
 
-def _connecting(*_: object) -> None:
+def _connect(connect: Callable[..., object], /, *args: object, **kwargs: object) -> object:
     report_wait("connecting")
+    return connect(*args, **kwargs)
 
 
 def _checked_out(_connection: object, entry: ConnectionPoolEntry, _proxy: object) -> None:

@@ -229,6 +229,30 @@ async def test_health_fails_while_a_thread_hangs_in_connecting(site, kind):
 
 
 @on("postgres")
+async def test_a_start_leaves_a_thread_alone_that_is_connecting(site):
+    is_inside = threading.Event()
+    has_handled = threading.Event()
+
+    def fetch_token(*_):
+        if not is_inside.is_set():
+            is_inside.set()
+            has_handled.wait(PATIENCE)
+
+    def request():
+        with engine.connect() as connection:
+            return connection.exec_driver_sql("select 1").scalar()
+
+    async with site.subscriber("session", write) as (handler, components):
+        engine = engine_of(components)
+        event.listen(engine, "do_connect", fetch_token)
+        answer = asyncio.create_task(asyncio.to_thread(request))
+        await eventually(is_inside.is_set)
+        await site.handled(App(handler, broker=site.with_options(), components=components), [1])
+        has_handled.set()
+        assert await answer == 1
+
+
+@on("postgres")
 async def test_the_wait_for_a_full_pool_is_as_long_as_the_engine_says(site, caplog):
     options = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 600, "pool_pre_ping": True}
     async with (
