@@ -20,7 +20,7 @@ from .programs import Program, generate
 from .samples import SAMPLES
 
 PLACES = ["testapp", "memory", "sqlite"]
-TRIES = 4
+TRIES = 12  # some programs have a dozen endings on one release
 
 Runs = dict[str, tuple[Program, str]]
 """A program and its place, by a title."""
