@@ -26,15 +26,12 @@ from streamfw.cli.calls import REFUSED, providers
 from streamfw.cli.commands import make_program
 from streamfw.config.settings import Settings, SubscriberSettings
 from streamfw.contracts.limits import RateStore
-from streamfw.contracts.logs import Logs
-from streamfw.contracts.store.journals import JournalStore
 from streamfw.contracts.store.marks import MarkStore
 from streamfw.contracts.store.relays import RelayStore
 from streamfw.contracts.store.schedules import ScheduleStore
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.store.tracked import TrackedStore
 from streamfw.contracts.store.transactions import Transactions
-from streamfw.features.sqs.contracts import SqsStore
 from streamfw.memory.broker import MemoryBroker
 from streamfw.observe.differences import USUAL, differences
 from streamfw.observe.promises import PROMISES, exceptions_of, exemptions_for, title_of
@@ -76,15 +73,13 @@ workers = 8
 Each key also has a variable: `STREAMFW_` and the key's path in capitals, with `__` between the parts.
 
 ```sh
-export STREAMFW_NAME=shop
 export STREAMFW_BROKERS__DEFAULT__URL=postgres://localhost/shop
 export STREAMFW_SUBSCRIBERS__SHIP__WORKERS=8
 ```
 
 Subscribers and publishes use the broker called `default` unless they name another. **Without a URL, that broker is
 `memory://`**, whose messages are lost with the process, and the app warns. A second broker is one more table, such as
-`[brokers.db]` for a [store](../databases/store.md). In a Django project,
-[`django://`](../django/settings-and-commands.md#djangos-database-as-the-broker) names its database.
+`[brokers.db]` for a [store](../databases/store.md).
 
 - Arguments of `App` override the environment, and the environment overrides the file. The app warns if its code
   overrides a variable's URL.
@@ -103,7 +98,7 @@ With `enabled = false`, the subscriber does not run. An app without handlers ign
 
 ## Brokers
 
-`[brokers.NAME]` has a `url`, whose scheme chooses the kind of broker, and that broker's options. Except in memory, an
+`[brokers.NAME]` has a `url`, whose scheme chooses the [kind of broker](../contents.md#brokers), and that broker's options. Except in memory, an
 option can also stand in the URL's query: `sqlite:///shop.db?lease=10`. In code, write
 `App(broker=KafkaBroker(url, linger=0.01))`.
 
@@ -111,8 +106,7 @@ A broker passes no keyword arguments on to its client library, and takes no exis
 Kafka, RabbitMQ and NATS always verify a server's certificate, so give a self-signed one as `ca`. A `key` must have no
 passphrase.
 
-Several brokers share the options below. A row that begins with a list of brokers applies to those. The other rows apply
-to every broker except SQLite and memory.
+Unless a row names its brokers, it applies to all except SQLite and memory.
 
 | key | meaning |
 |---|---|
@@ -120,7 +114,7 @@ to every broker except SQLite and memory.
 {brokers}"""
 # The options that several brokers have. Their own tables leave these out.
 COMMON = {
-    "username": "Kafka, RabbitMQ (default `guest`), Redis and NATS: the user name, which is better placed in the URL.",
+    "username": "Kafka, RabbitMQ (default `guest`), Redis and NATS: the user name.",
     "password": "replaces the password of the URL. It may be a token. In code it may be a function, sync or async, "
     'which is called for each login. `password_function = "module:function"` names such a function in the '
     "configuration: see [Managed servers](../brokers/managed-servers.md). On RabbitMQ, the default is `guest`.",
@@ -132,9 +126,11 @@ COMMON = {
     "connect_timeout": "seconds to wait for a new connection, 10 by default.",
     "max_body": "all brokers: the largest body that can be published, in bytes. [Size limits](size-limits.md#messages) "
     "has the defaults. On Postgres, a larger one that another program has inserted becomes a dead letter.",
-    "lease": "databases, Redis and NATS: the longest outage, in seconds, that repeats no message; 30 by default. It "
-    "also sets how soon the messages of a killed process come again. See [Outages and leases]"
-    "(../operating/outages.md#leases).",
+    "lease": "databases, Redis and NATS: the longest outage, in seconds, that repeats no message; 30 by default. "
+    "See [Leases](../operating/outages.md#leases).",
+    "pool_size": "Postgres and MySQL: connections for transactional handlers, 10 by default.",
+    "form": "Postgres and MySQL: [how messages are claimed](../brokers/postgres.md#leases-and-locks).",
+    "password_refresh": "RabbitMQ and Redis: seconds until an open connection reads the password again, 60 by default.",
     "routes": "databases: maps names or patterns to the `QueueTable` that their messages go into. Not in the URL.",
 }
 KAFKA_GROUPS = {
@@ -176,13 +172,13 @@ def plain(annotation: Any) -> str:
 
 
 def row(name: str, annotation: Any, default: object, says: str) -> str:
-    """An option. Its type is named where the default does not show it, and its choices where the text does not."""
+    """An option. A type other than text is named if there is no default, and choices if the text lacks them."""
     kinds = plain(annotation)
     choices = re.findall(r"`[^`]+`", kinds)
     if not all(choice in says for choice in choices):
         says += f" One of {kinds}."
     if default is None or default is msgspec.NODEFAULT:
-        shown = "none" if choices else f"none ({kinds})"
+        shown = "none" if choices or kinds == "str" else f"none ({kinds})"
     else:
         shown = f"`{json.dumps(default, ensure_ascii=False)}`"
     return f"| `{name}` | {shown} | {says.replace('|', 'or')} |\n"
@@ -209,7 +205,7 @@ def broker_tables(owner: type, settings: type[msgspec.Struct] | None) -> str:
         for name, parameter in inspect.signature(owner).parameters.items()
         if parameter.kind is parameter.KEYWORD_ONLY and name not in common
     }
-    for name, default in (("connect_timeout", 10), ("lease", 30)):
+    for name, default in (("connect_timeout", 10), ("lease", 30), ("pool_size", 10), ("password_refresh", 60)):
         if kept.get(name, default) != default:
             raise SystemExit(f"render_docs.py: COMMON has not the {name} of {owner.__name__}")
     if owner is not KafkaBroker:
@@ -222,16 +218,16 @@ def broker_tables(owner: type, settings: type[msgspec.Struct] | None) -> str:
 
 def configuration() -> str:
     sections = [
-        f"## {title}\n\nThe URL begins with {schemes}.\n\n{broker_tables(owner, settings)}"
-        for title, schemes, owner, settings in (
-            ("SQLite", "`sqlite://`", SqliteBroker, SqliteSettings),
-            ("Postgres", "`postgres://` or `postgres+embedded://`", PostgresBroker, PostgresSettings),
-            ("MySQL", "`mysql://` or `mariadb://`", MySqlBroker, MySqlSettings),
-            ("Kafka", "`kafka://` or `kafka+tls://`", KafkaBroker, KafkaSettings),
-            ("RabbitMQ", "`amqp://` or `amqps://`", RabbitBroker, RabbitSettings),
-            ("Redis", "`redis://`, `rediss://`, `redis+sentinel://` or `redis+cluster://`", RedisBroker, RedisSettings),
-            ("NATS", "`nats://`, `nats+tls://` or `tls://`", NatsBroker, NatsSettings),
-            ("Memory", "`memory://`", MemoryBroker, None),
+        f"## {title}\n\n{broker_tables(owner, settings)}"
+        for title, owner, settings in (
+            ("SQLite", SqliteBroker, SqliteSettings),
+            ("Postgres", PostgresBroker, PostgresSettings),
+            ("MySQL", MySqlBroker, MySqlSettings),
+            ("Kafka", KafkaBroker, KafkaSettings),
+            ("RabbitMQ", RabbitBroker, RabbitSettings),
+            ("Redis", RedisBroker, RedisSettings),
+            ("NATS", NatsBroker, NatsSettings),
+            ("Memory", MemoryBroker, None),
         )
     ]
     return CONFIGURATION.format(
@@ -255,14 +251,17 @@ store" means that the app needs a database as its [store](../databases/store.md)
 
 {provided}
 {features}
+The [shared reader](shared-reader.md) and the [SQS server](sqs-server.md) need Postgres.
+
 ## Other differences
 
-This table also describes plain names and the default options. Before you change the broker,
+Before you change the broker,
 [check what would differ](../migrating/to-another-broker.md#checking-another-broker) for your app. See also the
 [size limits](../reference/size-limits.md).
 
 {differences}
-[Guarantees](../guarantees.md) lists all cases in which a message can be lost or out of order.
+The guarantees compare where a message can be [lost](../guarantees.md#lost-messages),
+[repeated](../guarantees.md#duplicates) or [out of order](../guarantees.md#order-by-key).
 """
 _POSTGRES, _MYSQL, _SQLITE = "postgres://example/shop", "mysql://user@example/shop", "sqlite:///shop.db"
 _KAFKA, _RABBIT, _REDIS = "kafka://example", "amqp://example", "redis://example"
@@ -320,11 +319,7 @@ OPTIONS: dict[str, tuple[Broker, object, dict[str, Any]]] = {
 # The form of classic queues needs a source object, and this exception comes from the source object.
 PLACES_INSTEAD = {("groups", "RabbitMQ, classic queues"): "`RabbitQueue`"}
 # The rows that depend on the contracts which a broker offers.
-CONTRACTS = {
-    "can be a store": (Transactions, SqlStore, MarkStore, RelayStore, TrackedStore, ScheduleStore, RateStore),
-    "has logs for the shared reader": (Logs,),
-    "can be the store of the shared reader and SQS": (JournalStore, SqsStore),
-}
+STORE_CONTRACTS = (Transactions, SqlStore, MarkStore, RelayStore, TrackedStore, ScheduleStore, RateStore)
 
 
 def require_all_brokers() -> None:
@@ -377,12 +372,11 @@ def provided(broker: Broker) -> dict[str, str | bool]:
 def features(broker: Broker) -> dict[str, str | bool]:
     """The column of one broker."""
     can = broker.capabilities_of(Subscription("orders"))
-    retries = f"in the broker{f' from {can.retry_after:g} s on' if can.retry_after else ''}"
+    retries = f"from {can.retry_after:g} s on" if can.retry_after else True
     return {
-        "retries wait": retries if can.retry else "in the process",
-        "dead letters": "in one step" if can.dead_letter else "published, then acknowledged",
+        "retries wait in the broker": retries if can.retry else False,
         "order over all processes": ", ".join(sorted(can.ordered_by)) or False,
-        **{name: offered(broker, contracts) for name, contracts in CONTRACTS.items()},
+        "can be a store": offered(broker, STORE_CONTRACTS),
     }
 
 
@@ -468,13 +462,10 @@ def places_by_behaviour(subject: str) -> dict[str, list[str]]:
     return found
 
 
-def difference_rows() -> Iterator[list[str]]:
-    """The differences that decide the choice of a broker. The others stand on the brokers' pages."""
-    for subject in ("accepted messages", "processes", "long handlers", "long pauses", "order of a key"):
-        others = "the others, ordered" if subject == "order of a key" else "the others"
-        places = places_by_behaviour(subject) | {USUAL[subject]: [others]}
-        for number, (words, where) in enumerate(places.items()):
-            yield ["" if number else subject, "; ".join(where), words]
+def process_rows() -> list[list[str]]:
+    """How many processes of a group can work on each broker."""
+    places = places_by_behaviour("processes") | {USUAL["processes"]: ["the others"]}
+    return [["; ".join(where), words] for words, where in places.items()]
 
 
 def with_guarantees(page: str) -> str:
@@ -496,7 +487,7 @@ def brokers_page() -> str:
     return BROKERS.format(
         provided=by_broker(provided),
         features=by_broker(features),
-        differences=markdown_table(["subject", "where", "behaviour"], list(difference_rows())),
+        differences=markdown_table(["where", "processes of a group"], process_rows()),
     )
 
 
@@ -517,8 +508,8 @@ Most commands use the broker of the [configuration](configuration.md). Two optio
 If you give both, the command works on the app's queues at that URL. `fire`, `pause` and `resume` still use the app's
 store.
 
-The usage lines below leave out these two options. If a line shows the argument `MODULE:APP`, the command has no
-`--app`, and takes `--broker` only if the line shows that too. {neither} take neither option.
+The usage lines below leave out these two options, but a line with `MODULE:APP` is complete.
+{neither} take neither option.
 `postgres wal` and `postgres reshard` need `--app`. So does `fire`, except in a Django project with tasks.
 
 Where a command has them, `--json` prints JSON, `--yes` skips the confirmation, and `--plan` prints the SQL without

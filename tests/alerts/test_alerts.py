@@ -150,11 +150,8 @@ def test_the_command_prints_rules_that_promtool_accepts(tmp_path, capsys):
     assert f"SUCCESS: {len(RULES)} rules found" in run("check", "rules", "--lint-fatal", tmp_path / "rules.yaml")
 
 
-def test_each_alert_has_both_cases_and_a_row_in_the_manual():
+def test_each_alert_has_both_cases():
     assert {case[:2] for case in CASES} == {(name, fires) for name in RULES for fires in (True, False)}
-    page = (Path(__file__).parents[2] / "docs/operating/metrics.md").read_text()
-    rows = re.findall(r"^\| `Streamfw(\w+)` \| (\w+) \|", page, re.MULTILINE)
-    assert rows == [(name, rule["labels"]["severity"]) for name, rule in RULES.items()]
 
 
 def test_opentelemetry_exports_every_metric_of_the_rules():

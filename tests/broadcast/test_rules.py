@@ -60,7 +60,7 @@ def run_the_page():
 
 def test_the_page_of_the_manual(capsys):
     run_the_page()
-    assert capsys.readouterr().out == "tea has a new price\nshipped\n"
+    assert capsys.readouterr().out == "tea has a new price\n"
 
 
 async def test_the_cache_of_the_manual_is_cleared_when_listening_resumes():

@@ -152,7 +152,7 @@ async def test_a_rule_ends_a_message_before_its_last_attempt():
 
 async def test_a_batch_ends_its_messages_differently_behind_middleware():
     prices = module_of("handlers/batches", "prices")
-    logs = module_of("handlers/outcomes", "logs")
+    logs = module_of("handlers/middleware", "logs")
     app = App(prices.check, middleware=[logs.logged])
     async with TestApp(app) as tb:
         await app.publish_many("prices", [3, -1, 5])

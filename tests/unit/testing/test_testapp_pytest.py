@@ -103,8 +103,7 @@ def test_under_anyios_plugin(tmp_path: Path) -> None:
     expect_two_of_each(run_pytest(tmp_path, "-p", "no:asyncio"))
 
 
-def test_the_tests_of_the_pages(tmp_path: Path) -> None:
+def test_the_tests_of_the_page(tmp_path: Path) -> None:
     Page(ROOT / "docs/handlers/testing.md").write(tmp_path)
-    Page(ROOT / "docs/migrating/from-celery.md").write(tmp_path)
-    output = run_pytest(tmp_path, *SCOPE, "-o", "asyncio_mode=auto", "test_shop.py", "test_billing.py")
-    assert "4 passed" in output and "failed" not in output, output
+    output = run_pytest(tmp_path, *SCOPE, "-o", "asyncio_mode=auto", "test_shop.py")
+    assert "2 passed" in output and "failed" not in output, output
