@@ -28,7 +28,8 @@ theme:
 
 plugins:
   - search:
-      separator: '[\s\-,:!=\[\]()"`/]+|\.(?!\d)'
+      # Each word of a query is a prefix, so "a" would find "alerts" and "Avro". Such short words separate instead.
+      separator: '[\s\-,:!=\[\]()"`/]+|\.(?!\d)|\b(?:[aAiI]|all|an|as|at|be|do|in|is|it|my|of|on|or|the|to)\b'
       fields:
         title: {boost: 10}  # with the default of 1,000, one common word in a title outweighs the whole text
   - autorefs
