@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -70,7 +72,9 @@ class Arguments:
 
     def ignored_variables(self, settings: Settings, origins: Mapping[str, str]) -> Iterator[str]:
         """Yield a warning for each variable with a broker's URL that every app of this process overrides. `origins`
-        has the brokers of `App.use`, which overrides on purpose."""
+        has the brokers of `App.use`, which overrides on purpose. So does a test."""
+        if _under_pytest():
+            return
         apps = [app for reference in _of_apps.valuerefs() if (app := reference())]  # a thread may add one meanwhile
         for name, variable in origins_of(settings, origins).items():
             url = settings.brokers.get(name, {}).get("url")
@@ -85,3 +89,8 @@ class Arguments:
         given = [str(getattr(broker, "url", broker)) for broker in self.brokers.values()]
         is_passed_on = any(one == url or one.startswith((f"{url}?", f"{url}&")) for one in given)
         return is_passed_on or name not in self.brokers
+
+
+def _under_pytest() -> bool:
+    """Return whether a test runs in this process. A program that a test starts inherits only the variable."""
+    return "pytest" in sys.modules and "PYTEST_CURRENT_TEST" in os.environ

@@ -20,12 +20,17 @@ def own_process(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
 
 
+@pytest.fixture
+def outside_tests(monkeypatch):
+    monkeypatch.setattr(arguments, "_under_pytest", lambda: False)
+
+
 def warnings_of(app: App) -> str:
     return "\n".join(text for _, text in app.likely_mistakes(whole_process=False))
 
 
 @pytest.mark.parametrize("name", ["default", "db"])
-async def test_the_code_wins_over_a_variable_and_says_so(name, monkeypatch, caplog):
+async def test_the_code_wins_over_a_variable_and_says_so(name, monkeypatch, caplog, outside_tests):
     variable = f"STREAMFW_BROKERS__{name.upper()}__URL"
     monkeypatch.setenv(variable, "sqlite:///hunter2.db")
     app = App(brokers={"default": "memory://", "db": MemoryBroker()})
@@ -38,20 +43,25 @@ async def test_the_code_wins_over_a_variable_and_says_so(name, monkeypatch, capl
 
 
 @pytest.mark.parametrize("url", [None, "sqlite:///shop.db", "sqlite:///shop.db?synchronous=normal"])
-def test_a_variable_that_one_app_uses_is_not_ignored(url, monkeypatch):
+def test_a_variable_that_one_app_uses_is_not_ignored(url, monkeypatch, outside_tests):
     monkeypatch.setenv(VARIABLE, "sqlite:///shop.db")
     apps = [App(broker=url), App(broker="memory://")]
     assert list(map(warnings_of, apps)) == ["", ""]
 
 
-def test_the_command_line_overrides_on_purpose(monkeypatch):
+def test_a_test_is_not_sent_to_the_real_broker(monkeypatch):
+    monkeypatch.setenv(VARIABLE, "sqlite:///shop.db")
+    assert warnings_of(App(broker="memory://")) == ""
+
+
+def test_the_command_line_overrides_on_purpose(monkeypatch, outside_tests):
     monkeypatch.setenv(VARIABLE, "sqlite:///shop.db")
     app = App()
     app.use("memory://", origin="--broker")
     assert warnings_of(app) == ""
 
 
-@pytest.mark.parametrize("value", ["${HUNTER}", "$HUNTER", "a${HUNTER:-2}"])
+@pytest.mark.parametrize("value", ["${HUNTER}", "$HUNTER", "a${HUNTER:-2}", "key:$HUNTER", "user:$HUNTER@host"])
 def test_a_placeholder_stays_text_and_the_named_variable_works(value, monkeypatch):
     Path("streamfw.toml").write_text(f'http_token = "{value}"')
     app = App(broker="memory://")
