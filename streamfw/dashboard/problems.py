@@ -22,6 +22,7 @@ from streamfw.observe.diagnosis import (
 )
 from streamfw.observe.findings import WORDS, Finding, finding_of, sentence, why_behind, without_group
 from streamfw.observe.http.reports import Report
+from streamfw.observe.presence import silences
 from streamfw.outbox.outbox import queue_of
 from streamfw.util.addresses import same_broker
 from streamfw.util.quantities import age, counted
@@ -59,7 +60,7 @@ def diagnoses_of(brokers: Sequence[BrokerWatcher], processes: ProcessWatcher) ->
         if queue.key.group:
             more, left_behind = len(queue.retries) >= RETRIES, bool(queue.depth.left_behind_by)
             of_processes, of_claims = reported.get(queue.key, ()), queue.behind_keys.diagnosis
-            is_silent = any(process.reads(queue.depth, queue.key.broker) for process in processes.silent)
+            is_silent = any(process.was_last_reader(queue.depth, queue.key.broker) for process in processes.silent)
             found[queue.key] = of_group(
                 queue.depth,
                 queue.retries,
@@ -137,7 +138,7 @@ def _of_processes(
     for name, error in processes.errors.items():
         yield Problem(True, f"The app at {name} does not answer", error, "subscribers")
     states = [(queue.depth, diagnoses[queue.key]) for queue in _queues(brokers) if queue.key in diagnoses]
-    for finding in (*(one.silence(states) for one in processes.silent), *processes.rates.replicas.findings()):
+    for finding in (*silences(processes.silent, states), *processes.rates.replicas.findings()):
         yield Problem(finding.grave, finding.title, finding.reason, "subscribers")
 
     shown_at_queues = "\n".join(one.reason for one in diagnoses.values() if not one.ok)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import zlib
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -22,9 +22,10 @@ from .diagnosis import SILENT_READER, Diagnosis
 from .findings import Finding, of_silent_process
 from .http.reports import Report
 
-__all__ = ["Listed", "Processes", "Row", "joined", "read_listed"]
+__all__ = ["Listed", "Processes", "Row", "joined", "read_listed", "silences"]
 
 SILENT = 20.0  # seconds after which a report no longer tells the state
+_OUTLIVES: Final = 10.0  # seconds that a killed process may have run after its last report
 _PASSWORD: Final = re.compile(rb'(://[^\s:/@"\\]*:)[^\s"]+@')
 _LARGEST: Final = 16 * 1024**2  # bytes of a decompressed row
 
@@ -52,15 +53,13 @@ class Listed(NamedTuple):
         """Whether several reports are overdue."""
         return self.age >= SILENT
 
-    def reads(self, queue: Depth, broker: str | None = None) -> bool:
-        """Return whether the report names a queue. `broker`: its name in the app, or None for any."""
+    def was_last_reader(self, queue: Depth, broker: str | None = None) -> bool:
+        """Return whether the report names a queue, and its database has seen no later consumer. `broker`: the name of
+        the queue's broker in the app, or None for any."""
+        if queue.consumers is None and queue.unread is not None and queue.unread < self.age - _OUTLIVES:
+            return False
         here = [one for one in self.report.activity.subscribers if broker in (None, one.broker)]
         return any((one.name, one.group) == (queue.name, queue.group) for one in here)
-
-    def silence(self, states: Iterable[tuple[Depth, Diagnosis]]) -> Finding:
-        """Describe a silent process, together with those of its queues that have stopped."""
-        stopped = [(queue, state) for queue, state in states if state.reason == SILENT_READER and self.reads(queue)]
-        return of_silent_process(f"{self.report.pid} ({self.report.activity.host})", self.age, stopped)
 
 
 class Processes(NamedTuple):
@@ -68,6 +67,15 @@ class Processes(NamedTuple):
 
     reports: dict[str, Sequence[Report]]
     silent: list[Listed]
+
+
+def silences(silent: Iterable[Listed], states: Iterable[tuple[Depth, Diagnosis]]) -> Iterator[Finding]:
+    """Describe each silent process. A queue that has stopped is named once, with the first of its processes."""
+    unnamed = [(queue, state) for queue, state in states if state.reason == SILENT_READER]
+    for process in silent:
+        stopped = [(queue, state) for queue, state in unnamed if process.was_last_reader(queue)]
+        unnamed = [(queue, state) for queue, state in unnamed if not process.was_last_reader(queue)]
+        yield of_silent_process(f"{process.report.pid} ({process.report.activity.host})", process.age, stopped)
 
 
 async def read_listed(connection: Connection, app: str | None, broker: str) -> list[Listed]:

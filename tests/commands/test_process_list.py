@@ -139,6 +139,25 @@ async def test_a_killed_worker_and_its_queues_are_one_finding(url, monkeypatch):
     assert "is silent" in out and "Start a worker" not in out
 
 
+async def test_a_queue_of_several_killed_workers_is_named_once(url, monkeypatch):
+    async with shop(url).running() as app, shop(url).running():
+        await until_listed(app, lambda listed: len(listed) == 2)
+        monkeypatch.setattr(presence, "SILENT", -1)
+        out = await status(shop(url))
+    assert (out.count("is silent"), out.count("Start a worker")) == (2, 1)
+
+
+@on_databases
+async def test_a_worker_without_reports_has_taken_over(url, monkeypatch):
+    async with shop(url).running() as app:
+        await until_listed(app)
+        listed = presence.Listed
+        monkeypatch.setattr(presence, "Listed", lambda age, report: listed(age + 3600, report))
+        out = await status(shop(url))
+    assert "is silent" in out
+    assert "stopped" not in out and "Start a worker" not in out
+
+
 @pytest.mark.slow
 async def test_the_dashboard_has_rates_and_shows_text_as_text(url, monkeypatch):
     monkeypatch.setattr("socket.gethostname", lambda: "<script>pod\x1b[2J")
