@@ -9,6 +9,7 @@ import msgspec
 
 from streamfw.brokerkit.option_errors import choices_of, near
 from streamfw.brokerkit.spelling import spelt_for
+from streamfw.util.advice import FOR_TIME_ZONES, as_attempts
 
 __all__ = ["converted", "takes_function"]
 
@@ -24,7 +25,7 @@ def converted(
     mistakes: list[tuple[str, str]] = []
     for key, value in table.items():
         if key not in kinds:
-            mistakes.append((f"{prefix}{key}", f"unknown option{near(key, sorted(known))}"))
+            mistakes.append((f"{prefix}{key}", f"unknown option{_proposal(prefix, key, value, sorted(known))}"))
             continue
         if isinstance(value, str) and _is_list(kinds[key]):
             value = [part.strip() for part in value.split(",")]
@@ -44,6 +45,14 @@ def converted(
             message = f"{value!r}: one of {', '.join(choices)} is needed" if choices else str(error)
             mistakes.append((f"{prefix}{key}", message))
     return values, mistakes
+
+
+def _proposal(prefix: str, option: str, value: object, known: list[str]) -> str:
+    if option in FOR_TIME_ZONES and not prefix.startswith("brokers."):
+        return f"; {FOR_TIME_ZONES[option]}"
+    if "attempts" in known and (advice := as_attempts(option, value)):
+        return advice
+    return near(option, known)
 
 
 def takes_function(kind: object) -> bool:

@@ -130,7 +130,7 @@ def advice_for(queue: QueueStatus, own_groups: Sequence[str], command: Command =
             f"If nobody needs them: `{command('forget', name, '--group', group)}`."
         )
     present = one_line(own_groups[0]) if len(own_groups) == 1 else "GROUP"
-    which = "" if len(own_groups) == 1 else ", where GROUP is the one that this subscriber has now"
+    which = "" if len(own_groups) == 1 else f", where GROUP is the one that you have replaced by {queue.group!r}"
     return (
         "If the group is another service's, that service is stopped or paused, or waits for a limit: leave them to it. "
         f"If the app or the group was renamed, take them over: set group={queue.group!r} on the subscriber, "

@@ -5,8 +5,11 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 from typing import Final
 
-__all__ = ["as_attempts", "as_key", "as_seconds", "as_text", "no_seconds"]
+__all__ = ["FOR_TIME_ZONES", "as_attempts", "as_key", "as_seconds", "as_text", "no_seconds"]
 
+FOR_TIME_ZONES: Final = dict.fromkeys(
+    ("timezone", "time_zone", "tzinfo", "tz"), 'for a time zone, write @cron(.., tz="Europe/Berlin")'
+)
 _ANY_BYTES: Final = '; write bytes(value).decode("utf-8", "surrogateescape")'
 
 
@@ -29,9 +32,9 @@ def no_seconds(parameter: str, value: object) -> TypeError:
 
 def as_attempts(option: str, value: object) -> str:
     """Say how the number of retries in another framework's `option` becomes a number of attempts."""
-    if option not in ("retries", "max_retries", "retry") or type(value) is not int or value < 0:
+    if option not in ("retries", "max_retries", "retry") or not str(value).isdecimal():
         return ""
-    return f"; the first attempt counts too, so write attempts={value + 1}"
+    return f"; the first attempt counts too, so write attempts={int(str(value)) + 1}"
 
 
 def as_text(value: object) -> str:

@@ -10,12 +10,14 @@ from typing import Any
 import pytest
 
 from streamfw import App, Batch, subscriber
+from streamfw.broker import QueueStatus
 from streamfw.cli.app_loading import load_app
 from streamfw.cli.output import CommandError
 from streamfw.config.brokers import make_broker
 from streamfw.config.reading import read
 from streamfw.errors import ConfigError, Unsupported
 from streamfw.memory import MemoryBroker
+from streamfw.observe.left_behind import advice_for
 from streamfw.testing.synthetic import PositionalBroker
 from tests.helpers import PATIENCE
 
@@ -46,6 +48,33 @@ def test_options_under_other_names(option: str, said: str) -> None:
     text = mistakes(App(ship))
     assert said in text
     assert f"test_first_steps.py:{ship.__code__.co_firstlineno}" in text, "where it is"
+
+
+@pytest.mark.parametrize(
+    ("file", "environ", "said"),
+    [
+        ("[subscribers.ship]\nmax_retries = 1", {}, "write attempts=2"),
+        ("", {"STREAMFW_SUBSCRIBERS__SHIP__MAX_RETRIES": "1"}, "write attempts=2"),
+        ("[subscribers.ship]\ntimezone = 'UTC'", {}, "write @cron(.., tz="),
+        ("timezone = 'UTC'", {}, "write @cron(.., tz="),
+        ("max_retries = 1", {}, "known are"),
+    ],
+)
+def test_settings_under_other_names(file: str, environ: dict[str, str], said: str, tmp_path: Path) -> None:
+    (tmp_path / "streamfw.toml").write_text(file)
+    _, (error,) = read(tmp_path / "streamfw.toml", environ)
+    assert said in str(error)
+
+
+def test_the_time_zone_of_a_broker_is_not_that_of_a_schedule() -> None:
+    with pytest.raises(ConfigError, match="unknown option") as raised:
+        make_broker("brokers.default", "sqlite:///shop.db", {"timezone": "UTC"})
+    assert "@cron" not in str(raised.value)
+
+
+def test_the_group_to_forget_after_a_renaming_is_not_the_one_with_the_backlog() -> None:
+    advice = advice_for(QueueStatus(name="orders", group="shipping", waiting=1), ["billing", "dispatch"])
+    assert "GROUP is the one that you have replaced by 'shipping'" in advice
 
 
 def test_a_number_as_the_limit_of_a_batch() -> None:

@@ -14,7 +14,7 @@ from streamfw.contracts.limits import Limit, limits_of
 from streamfw.engine.assembly.transaction_plan import requested_database
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.outcome import Backoff, DeadLetter, Drop, Outcome
-from streamfw.util.advice import as_attempts, as_seconds
+from streamfw.util.advice import FOR_TIME_ZONES, as_attempts, as_seconds
 from streamfw.util.bytecode import returns_only_none
 from streamfw.util.functions import name_of
 from streamfw.vocabulary.declaration import Batch, Declaration, SharedCommit, SubscriberOptions
@@ -51,7 +51,7 @@ WITHOUT_OPTION = {
     "durable": 'each group is durable; to join a consumer of NATS, subscribe to NatsConsumer(.., durable="its name")',
     "description": "AsyncAPI shows the handler's docstring",
     "schedule": 'mark periodic work with @cron("0 3 * * *") or @every(minutes=5)',
-    **dict.fromkeys(("timezone", "time_zone", "tzinfo", "tz"), 'for a time zone, write @cron(.., tz="Europe/Berlin")'),
+    **FOR_TIME_ZONES,
 }
 """Options of other frameworks that need no option here, each with its remedy."""
 
