@@ -54,7 +54,6 @@ __all__ = [
     "source_of",
     "table",
     "warn",
-    "warn_of_placeholders",
 ]
 
 P = ParamSpec("P")
