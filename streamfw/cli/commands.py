@@ -44,7 +44,7 @@ SUMMARIES: Final = {
     "create-groups": "Create an app's groups on its brokers, without running it.",
     "status": "Show what waits at each name, and who consumes it.",
     "publish": "Publish a message, and print its id.",
-    "fire": "Publish a firing of a schedule now.",
+    "fire": "Publish a run of a schedule now.",
     "peek": "Show waiting messages. They stay in their queue.",
     "pause": "Stop handling a name in all processes, until it is resumed.",
     "resume": "Let the paused groups of a name continue.",

@@ -26,9 +26,9 @@ def fire(
     ] = None,
     broker: BrokerUrl = None,
 ) -> None:
-    """Publish a firing of a schedule now, and print its id. The app's processes run it.
+    """Publish a run of a schedule now, and print its id. The app's processes handle it.
 
-    Exits with 1 if the firing is skipped because of overlap="skip".
+    Exits with 1 if the run is skipped because of overlap="skip".
     """
     loaded = load_app(app_or_tasks(app, "--app"))
     if broker is not None:
