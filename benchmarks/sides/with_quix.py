@@ -7,7 +7,7 @@ from quixstreams import Application
 from quixstreams.sinks import BatchingSink, SinkBatch
 
 from .with_confluent import NO_TELEMETRY, SETTINGS
-from .work import CLAIM, COMMIT_INTERVAL, Work
+from .work import COMMIT_INTERVAL, PATIENCE, Work
 
 
 class Handlers(BatchingSink):  # type: ignore[misc]
@@ -22,12 +22,14 @@ class Handlers(BatchingSink):  # type: ignore[misc]
 
 def consume(work: Work) -> None:
     plan = work.plan
+    # A sink gets its batch at each commit. A batch of the warm-up's size ends where the window begins, and takes about
+    # `COMMIT_INTERVAL`. A timer would leave a smaller last batch, which would wait within the window.
     app = Application(
         plan.address,
         consumer_group=plan.group,
         auto_offset_reset="earliest",
-        commit_interval=COMMIT_INTERVAL,
-        commit_every=CLAIM if plan.is_real else 0,  # or the sink would get the whole backlog before the window
+        commit_interval=PATIENCE if plan.is_real else COMMIT_INTERVAL,
+        commit_every=plan.warm if plan.is_real else 0,
         loglevel="ERROR",
         consumer_extra_config=SETTINGS,
         producer_extra_config=NO_TELEMETRY,
