@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import psutil  # type: ignore[import-untyped, unused-ignore]
 
-__all__ = ["TICK", "Stat", "compilers_cpu", "stat", "tree_cpu"]
+__all__ = ["TICK", "Stat", "compilers_cpu", "compilers_cpu_since", "stat", "tree_cpu"]
 
 TICK = 1.0 / os.sysconf("SC_CLK_TCK")
 _KERNEL_THREAD = 0x00200000  # PF_KTHREAD
@@ -59,3 +59,8 @@ def compilers_cpu(pid: int) -> dict[str, float]:
             if (task / "comm").read_text().startswith(("C1 Compiler", "C2 Compiler")):
                 found[task.name] = int((task / "schedstat").read_text().split()[0]) / 1e9
     return found
+
+
+def compilers_cpu_since(pid: int, before: dict[str, float]) -> float:
+    """Seconds of CPU with which Java has compiled since `compilers_cpu` returned `before`."""
+    return sum(cpu - before.get(thread, 0.0) for thread, cpu in compilers_cpu(pid).items())

@@ -53,8 +53,8 @@ _METHOD = f"""\
 - {BOUND} marks a *server-bound* case: the client waited for the server for more than half of the time.
   After a ratio, the mark means that the loop by hand or the peer waited that long.
 - *CPU µs* is the CPU time per message of the clients and the server together. They share one machine.
-- A case is measured for at least {SECONDS:g} s per round, until the outcome of its last message is stored.
-  A backlog has a fixed size, and is refilled if it runs out before that, unless its section says "once per round".
+- A case is measured until the outcome of its last message is stored. Unless its section says "once per round",
+  it runs for at least {SECONDS:g} s per round, and a backlog of fixed size is refilled as needed.
 - A case is measured again if other processes and the hypervisor take more than {ALLOWED * 100:.0f} % of a core.
 - `make bench` measures everything, `ARGS=kafka` chooses one scenario, and `ARGS=--help` lists the options.
   [benchmarks.json](benchmarks.json) has all samples, also of cases that this page leaves out.

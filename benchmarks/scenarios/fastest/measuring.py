@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 from benchmarks.harness import Sample, Window
+from benchmarks.harness.proc import compilers_cpu, compilers_cpu_since
 from benchmarks.sides.work import COMPLETE, PATIENCE, WARM, Plan
 
 from .grid import IDLE_CPU, Side
@@ -15,18 +16,23 @@ IDLE_SECONDS = 3
 
 
 def drain(server: Server, side: Side, plan: Plan) -> Sample:
-    """Measure from the end of the warm-up to the last stored outcome. The wait for a commit timer does not count."""
+    """Measure from the end of the warm-up to the last stored outcome.
+
+    The wait for a commit timer does not count, and neither does the CPU with which Java compiles a new server.
+    """
     with server.backlog(side, plan) as backlog, consuming(side.module, backlog.plan) as consumer:
         consumer.expect(WARM)
         window = Window(server.pid, [consumer.pid], watching=True)
         with Window(backlog.watcher, watching=True) as polling, window:
+            compiled = compilers_cpu(server.pid)
             consumer.resume()
             consumer.expect(COMPLETE)
             if not server.settles_by_timer:
                 _wait_until_settled(backlog, pause=0.01)
+            compiling = compilers_cpu_since(server.pid, compiled)
         _wait_until_settled(backlog)
     sample = window.sample(plan.count - plan.warm)
-    sample.server -= polling.sample(0).server
+    sample.server -= polling.sample(0).server + compiling
     return sample
 
 

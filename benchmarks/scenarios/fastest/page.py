@@ -14,7 +14,9 @@ from .grid import COMPARISONS, HANDLERS, IDLE, IDLE_CPU, KAFKA, QUIX, REAL, Comp
 _REAL = f"The real handler takes a 2 kB pydantic model and awaits {AWAITED * 1000:g} ms."
 ABOUT = (
     "Each library empties a backlog once per round, in a process of its own, and must handle and settle each message "
-    "once. The first tenth and Kafka's last commit are not measured. The empty handler takes 100 bytes through "
+    "once. The first tenth, Kafka's last commit and Java's compiler are not measured. Slower libraries get smaller "
+    "backlogs. Postgres syncs its commits, Redis has no persistence, and Kafka runs without the optimizing compiler. "
+    "The empty handler takes 100 bytes through "
     f"msgspec. {_REAL} Up to {AT_ONCE} run at once. In *exactly once*, {TRANSACTIONS} run at once, and each also "
     "inserts a row through SQLAlchemy. DBOS also records each workflow, and sleeps in threads.\n\n"
     f"streamfw's handler gets single messages. A *loop* works on batches of up to {CLAIM}, without retries or dead "

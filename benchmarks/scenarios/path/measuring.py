@@ -15,7 +15,7 @@ from benchmarks.common import marks, rabbit_queue, topic
 from benchmarks.common.clients import Db, Sell, add_shipment
 from benchmarks.common.orders import Order, body
 from benchmarks.harness import Sample, Window, tree_cpu
-from benchmarks.harness.proc import compilers_cpu
+from benchmarks.harness.proc import compilers_cpu, compilers_cpu_since
 
 from .shop import GROUP, KAFKA, POSTGRES, RABBIT, Shop, decode
 
@@ -84,7 +84,7 @@ class _Orders:
         with Window(self._shop.route.postgres_pid) as window:
             yield
         if pid:
-            compiling = sum(cpu - compiled.get(thread, 0.0) for thread, cpu in compilers_cpu(pid).items())
+            compiling = compilers_cpu_since(pid, compiled)
             self._broker_cpu += tree_cpu(pid) - before - compiling
         part = window.sample(0)
         self._total.wall += part.wall

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.harness import CaseResult, Sample, Window, render
+from benchmarks.harness import CaseResult, Sample, Window, cases, proc, render
 from benchmarks.harness.document import PUBLISHED, load, new_run
 from benchmarks.scenarios import fastest
 from benchmarks.scenarios.fastest import grid, measuring, processes
@@ -108,3 +108,15 @@ def test_a_watching_process_is_not_measured():
     with Window(watching=True) as window:
         sum(range(10_000))
     assert window.sample(1).client == 0
+
+
+def test_the_compilers_of_a_java_server_are_not_measured(tmp_path, monkeypatch):
+    server = SqliteFile(tmp_path / "a.db", True)
+    server.pid = 1
+    server_cpu = iter([10, 17])
+    compilers_cpu = iter([{"old": 3}, {"old": 4, "new": 2}])
+    monkeypatch.setattr(processes, "PYTHON", sys.executable)
+    monkeypatch.setattr(cases, "tree_cpu", lambda pid: next(server_cpu) if pid == server.pid else 0)
+    for module in (measuring, proc):
+        monkeypatch.setattr(module, "compilers_cpu", lambda _: next(compilers_cpu))
+    assert measuring.drain(server, grid.KAFKA.ours, plan_of(50)).server == 4
