@@ -322,9 +322,7 @@ def _cause_of_repeat(case, ledger, item, earlier, later, used):
     """Return the reason why `item` may have the success `later` after `earlier`, or None. `used` counts the excuses."""
     if was_rolled_back(ledger, item, earlier):
         return "its shared transaction was rolled back"
-    if (
-        case.transaction != "none" and earlier.group == MAIN
-    ):  # results.md: the other messages of the batch come again
+    if case.transaction != "none" and earlier.group == MAIN:  # results.md: the other messages of the batch come again
         records = ledger.by_item("record")
         if any(records[one][-1].text == "cancelled" for one in earlier.items if one != item and one in records):
             return "a job of its transactional batch was cancelled"
