@@ -1,4 +1,4 @@
-"""The pages on anyio, tenants, users' schedules, requests and outcomes do what they say."""
+"""The pages on anyio, tenants, users' schedules, requests, outcomes and Celery do what they say."""
 
 import asyncio
 from datetime import UTC, datetime
@@ -10,7 +10,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker
 
 from streamfw import App, DeadLetter, LastAttempt, Message, Publisher, SyncPublisher, subscriber
 from streamfw.errors import ReplyTimeout
-from streamfw.testing import TestApp
+from streamfw.testing import SyncTestApp, TestApp
 from tests.helpers import eventually
 
 from .stores import STORES, engine_of, url_of
@@ -159,3 +159,13 @@ async def test_a_batch_ends_its_messages_differently_behind_middleware():
         await tb.settle()
         assert [one.value for one in tb.assert_acked("check")] == [3, 5]
         assert [one.value for one in tb.dead_letters("check")] == [-1]
+
+
+def test_the_invoice_of_the_guide_for_celery_is_sent_after_a_minute():
+    billing = module_of("migrating/from-celery", "billing")
+    with SyncTestApp(billing.app) as tb:
+        billing.bill()
+        tb.settle()
+        assert not tb.received(billing.send_invoice)
+        tb.advance(60)
+        tb.assert_acked(billing.send_invoice, times=1)
