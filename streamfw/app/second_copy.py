@@ -16,8 +16,8 @@ def second_copy(app: object) -> tuple[str, object] | None:
     """If the main module was imported again under its name, return ``module:name`` and the copy of `app` there."""
     main = sys.modules["__main__"]
     file = os.path.realpath(getattr(main, "__file__", None) or os.devnull)
-    names = [name for name, value in list(vars(main).items()) if value is app]
-    for module_name, module in list(sys.modules.items()) if names else ():
+    names = [name for name, value in vars(main).copy().items() if value is app]
+    for module_name, module in sys.modules.copy().items() if names else ():
         found = vars(module) if type(module) is type(sys) else {}  # a look into a lazy module would load it
         if found.get(names[0], app) is not app and os.path.realpath(found.get("__file__") or "") == file:
             return f"{module_name}:{names[0]}", found[names[0]]

@@ -70,7 +70,7 @@ class Uses:
         self._own = defaultdict[str, dict[str, str]](dict)  # by the name of a function, like `_called`
         self._called = defaultdict[str, set[str]](set)
         packages = {name.partition(".")[0] for name in modules}
-        for name, module in list(sys.modules.items()):
+        for name, module in sys.modules.copy().items():
             path = Path(getattr(module, "__dict__", {}).get("__file__") or "")
             local = path.is_relative_to(Path.cwd()) and "site-packages" not in path.parts
             if path.suffix == ".py" and not name.startswith("streamfw") and (local or name.split(".")[0] in packages):
