@@ -261,42 +261,6 @@ async def test_savepoints_do_not_pile_up_in_a_batch(site, maker):
     assert set(locks) == {1}
 
 
-@on("postgres", "mysql")
-async def test_reading_sessions_share_one_savepoint(site, maker):
-    verbs = []
-    sent = []
-
-    @event.listens_for(maker.kw["bind"].sync_engine, "before_cursor_execute")
-    def note(connection, cursor, sql, *_):
-        verbs.append(sql.split()[0].lower())
-
-    async def handler(n: int):
-        verbs.clear()
-        for _ in range(5):
-            async with maker() as session:
-                await session.get(Sale, n)
-        sent[:] = verbs
-
-    await sales(site, maker, handler)
-    assert sent == ["savepoint", *["select", "rollback"] * 5]
-
-
-@on("postgres")
-async def test_a_reading_session_keeps_the_locks_that_a_cursor_took_before_it(site, maker):
-    site.sql("insert into sale select generate_series(1, 200)")
-    unlocked = []
-
-    async def handler(n: int, own: AsyncSession):
-        rows = await own.stream(text(LOCK))
-        async for _ in rows.partitions(50):
-            async with maker() as session:
-                await session.get(Sale, n)
-        unlocked.extend(site.sql(f"{LOCK} skip locked"))
-
-    await sales(site, maker, handler)
-    assert unlocked == []
-
-
 @on("postgres")
 async def test_a_failed_read_and_a_cancelled_one_harm_no_other_session(site, maker):
     async def handler(n: int):

@@ -107,13 +107,6 @@ class StatementWatch:
         """Return whether it was neither released nor undone by an earlier one."""
         return any(savepoint.name == name for savepoint in self.savepoints)
 
-    def renew_savepoint(self) -> None:
-        """Let the newest savepoint count as taken now. The database must have done nothing since a rollback to it."""
-        self._add_savepoint(self.savepoints.pop().name)
-
-    def _add_savepoint(self, name: str) -> None:
-        self.savepoints.append(Savepoint(name, len(self.steps), self.uses, time.monotonic()))
-
     def point(self) -> Callable[[], bool]:
         """Return a function that tells whether this moment still stands, or a rollback to a savepoint has undone it."""
         use = self.uses
@@ -152,7 +145,7 @@ class StatementWatch:
         for words in words_of(script):
             name = words[-1].strip('"`')
             if words[0] == "savepoint":
-                self._add_savepoint(name)
+                self.savepoints.append(Savepoint(name, len(self.steps), self.uses, time.monotonic()))
             elif words[0] in ("release", "rollback"):
                 self._leave(name, undone=words[0] == "rollback")
 

@@ -439,8 +439,5 @@ def _has_changed_nothing(facts: Statement, sql: str, result: CursorResult[Any]) 
 
 
 def _note_stream(scope: Scope, result: CursorResult[Any]) -> None:
-    if not has_unread_rows(result):
-        return
-    scope.ledger.has_cursor = True
-    if scope.host.dialect.name in ("mysql", "mariadb"):
+    if scope.host.dialect.name in ("mysql", "mariadb") and has_unread_rows(result):
         scope.is_streaming = partial(has_unread_rows, result)

@@ -3,8 +3,7 @@
 Theory of operation
     A guest takes a savepoint before its first statement. Until the guest has written, it takes a new one whenever
     others have changed something. A commit sends nothing, and a rollback returns to the savepoint. ``begin_nested()``
-    is a further *level* with the same rules. If no statement has followed a rollback, the next guest reuses its
-    savepoint, which saves two round trips.
+    is a further *level* with the same rules.
 
     A rollback to a savepoint undoes everything after it, so the ledger lists the statements of all guests. Every other
     use of the transaction is *foreign*, such as a publish. If a rollback would also undo the work of others, it is left
@@ -101,7 +100,6 @@ class Ledger:
 
     - `known_uses`: how many uses and steps of `watch` are not foreign.
     - `is_unwatched`: the handler has the driver's connection, whose statements `watch` does not see.
-    - `has_cursor`: a query has opened a server-side cursor, whose fetches `watch` does not see. They can lock rows.
     """
 
     def __init__(self, watch: StatementWatch, send: Callable[[str], object]) -> None:
@@ -112,11 +110,8 @@ class Ledger:
         self._changes = 0
         self._known_rollbacks = len(watch.undone)
         self._refusal: _Refusal | None = None
-        self._positions = 0
-        self._last_rollback: tuple[Savepoint, int] | None = None  # with `_statements` after it
         self.known_uses = 0
         self.is_unwatched = False
-        self.has_cursor = False
 
     def prepare(self, work: Work) -> None:
         """Take the savepoint that the next statement of `work` needs, if any."""
@@ -126,15 +121,9 @@ class Ledger:
             return
         for level in outdated:
             level.mark = None
-        unused = self._unused_savepoints()
-        if self._is_reusable(unused):
-            foreign = self._foreign()
-            self._watch.renew_savepoint()
-        else:
-            if unused:  # Postgres keeps a lock for each savepoint with writes, and has only some thousands
-                self._send(f"release savepoint {unused[-1].name}")
-            foreign = self._foreign()
-            self._send(f"savepoint {_PREFIX}{len(self._watch.savepoints)}")  # few names, so few prepared statements
+        self._release_unused()
+        foreign = self._foreign()
+        self._send(f"savepoint {_PREFIX}{len(self._watch.savepoints)}")  # few names, so few prepared statements
         for level in outdated:
             level.mark = _Mark(self._watch.savepoints[-1], foreign, self._changes - work.changes)
 
@@ -186,7 +175,6 @@ class Ledger:
         except Exception:  # it is the cause of the refusal now
             return
         self._known_rollbacks += 1
-        self._last_rollback = (mark.savepoint, self._statements())
         if mark.foreign != self._foreign():  # another task has added something during the rollback
             self.refuse(_MIXED)
         self.forget(mark.savepoint.uses)
@@ -235,13 +223,9 @@ class Ledger:
 
     def new_position(self) -> int:
         """Return a position that nothing else has."""
-        self._positions += 1
         self.known_uses += 1
         self._watch.uses += 1
         return self._watch.uses - 1
-
-    def _statements(self) -> int:
-        return self._watch.uses - self._positions
 
     def _foreign(self) -> int:
         return self._watch.uses + len(self._watch.steps) - self.known_uses
@@ -260,17 +244,13 @@ class Ledger:
         later = takewhile(lambda entry: entry.position >= mark.savepoint.uses, reversed(self._entries))
         return any(entry.work is not work and (entry.is_needed() or not has_written) for entry in later)
 
-    def _unused_savepoints(self) -> list[Savepoint]:
-        """Return those that can be released, the newest first."""
+    def _release_unused(self) -> None:
+        """Postgres keeps a lock for each savepoint with writes, and has only some thousands."""
         used = {level.mark.savepoint for work in self._open for level in work.levels if level.mark is not None}
         newest_first = reversed(self._watch.savepoints)
-        return list(takewhile(lambda one: one.name.startswith(_PREFIX) and one not in used, newest_first))
-
-    def _is_reusable(self, unused: list[Savepoint]) -> bool:
-        """Return whether releasing these savepoints and taking a new one would change nothing in the database."""
-        if self.is_unwatched or self.has_cursor or len(unused) != 1:
-            return False
-        return self._last_rollback == (unused[0], self._statements())
+        unused = list(takewhile(lambda one: one.name.startswith(_PREFIX) and one not in used, newest_first))
+        if unused:
+            self._send(f"release savepoint {unused[-1].name}")
 
     def _send(self, sql: str) -> None:
         earlier_error = self._watch.error
