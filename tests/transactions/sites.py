@@ -1,6 +1,7 @@
 """A database of each kind, and handlers that use it with each kind of access."""
 
 import asyncio
+import copy
 import sqlite3
 from contextlib import asynccontextmanager, closing
 from typing import Annotated
@@ -228,3 +229,10 @@ class _Django(_Blocking):
 
     async def end(self, how):
         getattr(transaction, how)(self.db.alias)
+
+
+def by_way_of(site, server):
+    far = copy.copy(site)
+    far.server = server
+    far.url = server.url if site.name == "mysql" else server.dsn
+    return far

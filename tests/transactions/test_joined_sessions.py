@@ -18,9 +18,10 @@ from streamfw.errors import BrokerRefused
 from streamfw.integrations.dishka import FromDishka, setup_dishka
 from streamfw.orm.effects import Effect, parsed
 from streamfw.orm.sqlalchemy import Sessions
+from tests.services.proxy import Proxy
 
 from .layered import maker_of
-from .sites import AT_ONCE, Sale, _Raw
+from .sites import AT_ONCE, Sale, _Raw, by_way_of
 
 INSERT = text("insert into sale values (:n)")
 LOCK = "select * from sale for update"
@@ -259,6 +260,45 @@ async def test_savepoints_do_not_pile_up_in_a_batch(site, maker):
 
     assert await sales(site, maker, handler, range(20), batch=Batch(20), middleware=[]) == list(range(20))
     assert set(locks) == {1}
+
+
+@on("postgres")
+async def test_a_further_reading_session_costs_three_round_trips(site):
+    class Counting(Proxy):
+        async def _pass_on(self, reader, writer, look):
+            while data := await reader.read(65536):
+                answers.append(data.count(b"Z\0\0\0\5T"))  # ready for a query, in a transaction
+                writer.write(data)
+            writer.close()
+
+    async def handler(n: int):
+        for _ in range(5):
+            answers.clear()
+            async with maker() as session:
+                await session.get(Sale, n)
+            round_trips.append(sum(answers))
+
+    answers = []
+    round_trips = []
+    async with Counting.to_tcp("127.0.0.1", site.server.port) as proxy:
+        far = by_way_of(site, site.server.at(proxy.host, proxy.port))
+        far.sql = site.sql  # it blocks the proxy's event loop
+        async with maker_of(far) as maker:
+            await sales(site, maker, handler)
+    assert round_trips[-4:] == [3, 3, 3, 3]
+
+
+@on("postgres", "mysql")
+async def test_a_reading_session_keeps_an_earlier_write_on_the_driver(site, maker):
+    async def handler(n: int, own: AsyncSession):
+        connection = await own.connection()
+        async with maker() as session:
+            await session.get(Sale, n)
+        await connection.run_sync(lambda plain: plain.connection.cursor().execute("insert into sale values (1)"))
+        async with maker() as session:
+            await session.get(Sale, n)
+
+    assert await sales(site, maker, handler) == [1]
 
 
 @on("postgres")

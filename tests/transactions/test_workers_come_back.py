@@ -1,7 +1,6 @@
 """The connections of handlers go silent or read-only, whoever has lent them. No attempt is used for that."""
 
 import asyncio
-import copy
 import threading
 from contextlib import ExitStack, asynccontextmanager
 
@@ -16,19 +15,12 @@ from tests.helpers import PATIENCE, eventually
 from tests.services.pgbouncer import pgbouncer
 from tests.services.proxy import Proxy
 
-from .sites import KINDS
+from .sites import KINDS, by_way_of
 from .test_one_owner import on
 from .test_silent_sessions import send_order
 
 pytestmark = pytest.mark.slow
 PINGING = {"engine_options": {"pool_pre_ping": True}}
-
-
-def by_way_of(site, server):
-    far = copy.copy(site)
-    far.server = server
-    far.url = server.url if site.name == "mysql" else server.dsn
-    return far
 
 
 @asynccontextmanager

@@ -96,14 +96,16 @@ class _Refusal(NamedTuple):
 
 
 class Ledger:
-    """The work of the guests of one handler. `send` executes a statement that `watch` sees.
+    """The work of the guests of one handler. `send` executes a statement that `watch` sees. With `sends_scripts`, it
+    also executes several as one, in one round trip.
 
     - `known_uses`: how many uses and steps of `watch` are not foreign.
     - `is_unwatched`: the handler has the driver's connection, whose statements `watch` does not see.
     """
 
-    def __init__(self, watch: StatementWatch, send: Callable[[str], object]) -> None:
+    def __init__(self, watch: StatementWatch, send: Callable[[str], object], sends_scripts: bool = False) -> None:
         self._watch = watch
+        self._sends_scripts = sends_scripts
         self._execute = send
         self._entries: list[_Entry] = []
         self._open: set[Work] = set()
@@ -121,9 +123,16 @@ class Ledger:
             return
         for level in outdated:
             level.mark = None
-        self._release_unused()
+        unused = self._unused_savepoints()
+        sql = f"savepoint {_PREFIX}{len(self._watch.savepoints) - len(unused)}"  # few names, so few prepared statements
+        if unused:  # Postgres keeps a lock for each savepoint with writes, and has only some thousands
+            release = f"release savepoint {unused[-1].name}"
+            if self._sends_scripts:
+                sql = f"{release}; {sql}"
+            else:
+                self._send(release)
         foreign = self._foreign()
-        self._send(f"savepoint {_PREFIX}{len(self._watch.savepoints)}")  # few names, so few prepared statements
+        self._send(sql)
         for level in outdated:
             level.mark = _Mark(self._watch.savepoints[-1], foreign, self._changes - work.changes)
 
@@ -244,13 +253,11 @@ class Ledger:
         later = takewhile(lambda entry: entry.position >= mark.savepoint.uses, reversed(self._entries))
         return any(entry.work is not work and (entry.is_needed() or not has_written) for entry in later)
 
-    def _release_unused(self) -> None:
-        """Postgres keeps a lock for each savepoint with writes, and has only some thousands."""
+    def _unused_savepoints(self) -> list[Savepoint]:
+        """Return those that can be released, the newest first."""
         used = {level.mark.savepoint for work in self._open for level in work.levels if level.mark is not None}
         newest_first = reversed(self._watch.savepoints)
-        unused = list(takewhile(lambda one: one.name.startswith(_PREFIX) and one not in used, newest_first))
-        if unused:
-            self._send(f"release savepoint {unused[-1].name}")
+        return list(takewhile(lambda one: one.name.startswith(_PREFIX) and one not in used, newest_first))
 
     def _send(self, sql: str) -> None:
         earlier_error = self._watch.error

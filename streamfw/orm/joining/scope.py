@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Final, NamedTuple, NoReturn, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn, Protocol, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, util
@@ -31,6 +31,9 @@ from .listeners import LateListeners
 from .named_locks import NamedLocks
 from .stale import SessionUse, correct_if_stale, mark_stale, moment
 from .turns import Mutex, Reservation
+
+if TYPE_CHECKING:
+    import asyncpg
 
 __all__ = ["Scope", "current_scope", "let_take_turns"]
 
@@ -86,7 +89,7 @@ class Scope:
         self.unit = unit
         self.host = host
         self.watch = unit.loan.watch
-        self.ledger = Ledger(self.watch, self._send)
+        self.ledger = Ledger(self.watch, self._send, sends_scripts=host.dialect.driver == "asyncpg")
         self.guests: set[Member] = set()
         self.is_streaming: Callable[[], bool] = bool
         self.is_over = False
@@ -306,7 +309,19 @@ class Scope:
     def _send(self, sql: str) -> None:
         if self.unit._cheap_savepoints:  # no store has sent BEGIN
             lock_on_sqlite(self.host)
-        self.host.exec_driver_sql(sql)
+        if ";" in sql:
+            self._send_script(sql)
+        else:
+            self.host.exec_driver_sql(sql)
+
+    def _send_script(self, script: str) -> None:
+        """SQLAlchemy prepares every statement on asyncpg, and a script cannot be prepared."""
+        driver = cast("asyncpg.Connection", self._loan.driver)
+        with self.watch.statement(script):
+            try:
+                util.await_only(driver.execute(script))
+            except Exception as error:
+                raise self._loan.own_error(error)  # noqa: B904 - it has its cause
 
 
 def _before_use_of_stale(session: Session) -> None:
