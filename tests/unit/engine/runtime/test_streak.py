@@ -141,5 +141,5 @@ async def test_a_process_is_named_only_beside_one_that_succeeds_meanwhile(monkey
         await send(well, *[-1] * 5)
         assert not await named()
 
-    status._show_ill_processes(joined(readings[2], ()), lambda: joined(readings[3], ()))
+    status._show_ill_processes(joined(readings[2], ()), [], lambda: joined(readings[3], ()))
     assert "fails every message in process" in capsys.readouterr().out
