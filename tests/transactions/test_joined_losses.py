@@ -10,7 +10,7 @@ from contextvars import copy_context
 import psycopg
 import pytest
 from dishka import Provider, Scope, make_async_container, provide
-from sqlalchemy import ForeignKey, PoolProxiedConnection, event, select, text, update
+from sqlalchemy import JSON, ForeignKey, PoolProxiedConnection, event, select, text, update
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, contains_eager, mapped_column, relationship, selectinload
 
@@ -310,6 +310,46 @@ async def test_a_kept_object_has_its_earlier_value_without_a_fetch(site, maker):
         await session.commit()
         await sales(site, maker, handler, [1, 2, 3], workers=1)
     assert balances(site)[1] == 97
+
+
+@on("sqlite")
+async def test_a_retry_does_not_trust_an_object_from_another_session(site, maker):
+    async def handler(n: int):
+        if kept and await session.get(Account, 3):
+            return
+        kept.append(Account(id=3, balance=7))
+        async with maker(expire_on_commit=False) as short, short.begin():
+            short.add(kept[-1])
+        session.add(kept[-1])
+        await session.get(Account, 1)
+        await session.commit()
+
+    kept = []
+    async with maker(expire_on_commit=False) as session:
+        await sales(site, maker, handler)
+    assert balances(site).get(3) == 7
+
+
+class Cart(Base):
+    __tablename__ = "cart"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    items: Mapped[list[int]] = mapped_column(JSON)
+
+
+@on("sqlite")
+async def test_a_retry_does_not_trust_a_value_that_was_changed_in_place(site, maker):
+    async def handler(n: int):
+        await session.get(Cart, 1)
+        cart.items.append(n)
+        await session.execute(Cart.__table__.update().values(items=cart.items))
+        await session.commit()
+
+    site.sql("create table cart as select 1 id, '[]' items")
+    async with maker(expire_on_commit=False) as session:
+        cart = await session.get(Cart, 1)
+        await session.commit()
+        await sales(site, maker, handler)
+    assert site.sql("select items from cart") == [("[1]",)]
 
 
 @on("sqlite")

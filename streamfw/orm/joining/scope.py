@@ -100,6 +100,7 @@ class Scope:
         self.named_locks = named_locks
         self.began = moment()
         self.changed_tables: set[str] = set()
+        self._committed_keys: set[object] = set()
         self._sessions: WeakKeyDictionary[Session, list[SessionUse]] = WeakKeyDictionary()
         self.root_reservation = Reservation(self.blocking)
         self._first_visit = _Visit(self, self.root_reservation, -1)
@@ -153,7 +154,8 @@ class Scope:
         uses = self._sessions.setdefault(session, [])
         call = self._visit().call
         if not uses or uses[-1].call != call:
-            uses.append(SessionUse(threading.get_ident() if self.blocking else None, call, self.changed_tables))
+            thread = threading.get_ident() if self.blocking else None
+            uses.append(SessionUse(thread, call, self.changed_tables, self._committed_keys))
             uses[-1].note_begin(session)
         return uses[-1]
 

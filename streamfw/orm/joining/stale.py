@@ -31,12 +31,14 @@ moment: Final = count().__next__
 
 
 class SessionUse:
-    """What one call has committed through one session. `thread` is None for an async session.
+    """The commits of one call through one session. `thread` is None for an async session.
 
     `changed_tables`: those whose existing rows any session of the attempt may have changed.
+    `committed_keys`: those of the objects that any session of the attempt has committed.
     """
 
-    def __init__(self, thread: int | None, call: int, changed_tables: set[str]) -> None:
+    def __init__(self, thread: int | None, call: int, changed_tables: set[str], committed_keys: set[object]) -> None:
+        self.committed_keys = committed_keys
         self.changed_tables = changed_tables
         self.thread = thread
         self.call = call
@@ -49,14 +51,18 @@ class SessionUse:
         self.before: dict[InstanceState[object], dict[str, object]] = {}
 
     def note_begin(self, session: Session) -> None:
-        """Note the values that were loaded before the call. Its rollback cannot make them wrong."""
+        """Note the values that were loaded before the call. Another session may have handed over its own writes."""
         if not session.expire_on_commit:
-            self.before = {state: state.dict | state.committed_state for state in session.identity_map.all_states()}
+            states = (one for one in session.identity_map.all_states() if one.key not in self.committed_keys)
+            self.before = {state: state.dict | state.committed_state for state in states}
 
     def untouched(self, state: InstanceState[object]) -> set[str]:
         """Return the attributes that the call has neither loaded nor written."""
         before = self.before.get(state, {})
         same = {name for name in before.keys() & state.dict.keys() if before[name] is state.dict[name]}
+        row_may_be_written = any(table.description.lower() in self.changed_tables for table in state.mapper.tables)
+        if row_may_be_written:
+            same -= {name for name in same if name in state.mapper.column_attrs and not _can_restore(before[name])}
         return same.difference(self.written.get(state, ()))
 
     def note_flush(self, session: Session) -> None:
@@ -73,12 +79,14 @@ class SessionUse:
         """Note the attributes that an ``update()`` statement has set on a loaded object."""
         self.written.setdefault(state, set()).update(names)
         self.updated.add(state)
+        self.committed_keys.add(state.key)
 
     def note_commit(self, session: Session) -> None:
         """Note the flushed objects of the transaction that is committing."""
         inserted, updated = private.flushed_states(session)
         self.inserted.update(inserted)
         self.updated.update(updated)
+        self.committed_keys.update(state.key for state in (*inserted, *updated))
 
     def undo(self, session: Session, discards_changes: bool) -> None:
         """Expunge the inserted objects, and expire the updated ones."""
