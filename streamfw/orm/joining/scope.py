@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn, Protocol, TypeVar, cast
+from typing import Final, NamedTuple, NoReturn, Protocol, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, util
@@ -32,9 +32,6 @@ from .named_locks import NamedLocks
 from .stale import SessionUse, correct_if_stale, mark_stale, moment
 from .turns import Mutex, Reservation
 
-if TYPE_CHECKING:
-    import asyncpg
-
 __all__ = ["Scope", "current_scope", "let_take_turns"]
 
 T = TypeVar("T")
@@ -54,6 +51,10 @@ class Member(Protocol):
     def dismiss(self, failed: bool) -> None: ...
 
     def has_written(self) -> bool: ...
+
+
+class _ScriptDriver(Protocol):
+    async def execute(self, script: str, /) -> object: ...
 
 
 class _Visit(NamedTuple):
@@ -318,7 +319,7 @@ class Scope:
 
     def _send_script(self, script: str) -> None:
         """SQLAlchemy prepares every statement on asyncpg, and a script cannot be prepared."""
-        driver = cast("asyncpg.Connection", self._loan.driver)
+        driver = cast(_ScriptDriver, self._loan.driver)
         with self.watch.statement(script):
             try:
                 util.await_only(driver.execute(script))
