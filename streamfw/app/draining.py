@@ -76,9 +76,13 @@ class _LastLetters:
         self._clock = asyncio.get_running_loop().time
 
     async def handle(self, deadline: float) -> None:
-        """Return when no further letter should begin. An idle handler waits for its subscriber until the deadline."""
+        """Return when no further letter should begin. An idle handler waits for its subscriber until the deadline.
+
+        A failing one does not wait. It may need something that stops with the app, and would use up its attempts.
+        """
         halfway = (self._clock() + deadline) / 2
-        while self._subscriber_runs():
+        earlier_retries = self._pump.counters.retried
+        while self._subscriber_runs() and self._pump.counters.retried == earlier_retries:
             if self._clock() > (halfway if self._is_busy() else deadline):
                 return
             await asyncio.sleep(_LOOK)

@@ -104,3 +104,31 @@ async def test_a_backlog_or_an_outage_does_not_use_up_the_drain(letters, is_away
     assert running == [], "a refund was cancelled"
     assert elapsed() < most_seconds
     assert caplog.text.count(REMAIN) == 1
+
+
+@in_virtual_time
+async def test_a_refund_that_fails_because_of_the_stop_keeps_attempts_for_the_next_run(caplog):
+    is_stopping = False
+    refunds = []
+
+    async def refund(seconds: int) -> None:
+        if is_stopping:
+            raise ConnectionError("the gateway stops with the app")
+        refunds.append(seconds)
+
+    app = App(broker="memory://", watchdog=None, drain_timeout=300)
+
+    @app.subscriber("orders", workers=2, on_dead_letter=refund)
+    async def ship(seconds: int) -> None:
+        await asyncio.sleep(seconds)
+        raise DeadLetter("no such address")
+
+    async with app.running():
+        await app.publish_many("orders", [2, 100])
+        await asyncio.sleep(1)
+        is_stopping = True
+    is_stopping = False
+    async with app.running():
+        await asyncio.sleep(60)
+    assert sorted(refunds) == [2, 100]
+    assert caplog.text.count(REMAIN) == 1
