@@ -107,7 +107,8 @@ async def test_a_backlog_or_an_outage_does_not_use_up_the_drain(letters, is_away
 
 
 @in_virtual_time
-async def test_a_refund_that_fails_because_of_the_stop_keeps_attempts_for_the_next_run(caplog):
+async def test_a_refund_that_fails_because_of_the_stop_keeps_attempts_for_the_next_run(caplog, monkeypatch):
+    monkeypatch.setattr("streamfw.memory.store.clock", asyncio.get_running_loop().time)
     is_stopping = False
     refunds = []
 
