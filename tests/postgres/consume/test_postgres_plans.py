@@ -28,9 +28,9 @@ from streamfw_postgres.sessions.settings import OURS, open_session
 from streamfw_postgres.unique.tables import SWEEP_SQL
 from tests.helpers import eventually
 from tests.postgres.postgres_kit import ack, fetch, kit
-from tests.services.postgres import Postgres
+from tests.services.postgres import NEWEST, OLDEST, Postgres, own
 
-pytestmark = pytest.mark.cases("repetition", filled="database15")  # another version
+pytestmark = pytest.mark.cases("repetition", unshared="postgres15")  # another version
 
 MILLION = 1_000_000
 FILL = f"""
@@ -43,11 +43,18 @@ insert into streamfw.message (consumer, message_id, body) select 3, g::text, 'x'
 RANGES = "array[-1099511627776, 0, 1], array[0, 300000, -1], array[0, 1, 1099511627776]"
 
 
-@pytest.fixture(params=["database", "database15"])
-async def filled(request: pytest.FixtureRequest) -> Any:
-    database: Postgres = request.getfixturevalue(request.param)
-    await migrate(PostgresBroker(database.dsn))
-    connection = await database.connect()
+@pytest.fixture(params=["postgres", "postgres15"])
+def unshared(request, services_directory):
+    """On a shared server, another test's open transaction prevents pruning, which doubles the pages of an update."""
+    kind = NEWEST if request.param == "postgres" else OLDEST
+    with own(kind, services_directory, settings={"autovacuum": "off"}) as server:
+        yield server.facts
+
+
+@pytest.fixture
+async def filled(unshared: Postgres) -> Any:
+    await migrate(PostgresBroker(unshared.dsn))
+    connection = await unshared.connect()
     await open_session(connection, OURS)
     await connection.execute("set plan_cache_mode = force_generic_plan")
     await connection.execute(
