@@ -95,6 +95,13 @@ def listeners():
                 print(name, step.__name__)
 
 
+def transactional_app():
+    @subscriber("orders", transactional="default")
+    async def audit(order: int): ...
+
+    during_a_listener("do_execute", App(audit, broker="memory://").build)
+
+
 def interrupted_statement():
     """A thread stops where Python may switch threads: it has an iterator over no listeners, and has not used it yet."""
     has_stopped, may_go_on = threading.Event(), threading.Lock()

@@ -27,6 +27,7 @@ def run(tmp_path):
 def test_the_first_app_may_start_while_a_listener_runs_in_this_or_another_thread(run):
     assert run("listeners") == ""
     assert run("interrupted_statement") == ""
+    assert run("transactional_app") == ""
 
 
 @pytest.mark.slow
