@@ -29,7 +29,7 @@ def watch_connections() -> None:
     if not OUTSIDE_WRITES.warn():
         return
     connection_created.connect(_on_connect)
-    if settings.configured:
+    if settings.configured and not TEST_CASES.problem:  # before 4.1, Django also lacks `initialized_only`
         for connection in connections.all(initialized_only=True):
             _on_connect(connection)
 
