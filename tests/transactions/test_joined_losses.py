@@ -253,6 +253,7 @@ async def test_a_kept_counter_keeps_its_name_and_the_filter_of_its_collection(si
         ("all", "update rule set shop_id = 9 where id = 2", {1, 2, 3}),
         ("criteria", "update rule set shop_id = 1", {1, 2}),
         ("join", "update account set balance = 1", {1, 2}),
+        ("join", "update rule set shop_id = 1", {1, 2}),
     ],
 )
 async def test_a_retry_finds_the_stored_members_of_a_collection(site, maker, loading, change, expected):

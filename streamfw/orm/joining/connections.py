@@ -28,6 +28,7 @@ from streamfw.orm.sqlalchemy_functions import effect_on, forget_functions, write
 
 from .ledger import Work
 from .scope import Scope, current_scope
+from .stale import note_filters
 from .turns import EVERYTHING, Reservation
 
 __all__ = ["Guest", "Host", "has_changes"]
@@ -196,6 +197,7 @@ class Guest(SharedConnection):
                 result = Connection._execute_context(self, dialect, constructor, statement, *args, **more)
             self._scope.named_locks.after(facts)
             _note_stream(self._scope, result)
+            note_filters(self.session, statement)
             if _has_changed_nothing(facts, sql, result):
                 ledger.note_no_write(self._work, position)
             return result

@@ -24,7 +24,7 @@ from sqlalchemy.orm.collections import collection_adapter
 
 from streamfw.brokerkit.private import sqlalchemy as private
 
-__all__ = ["SessionUse", "correct_if_stale", "correct_in_this_thread", "mark_stale", "moment"]
+__all__ = ["SessionUse", "correct_if_stale", "correct_in_this_thread", "mark_stale", "moment", "note_filters"]
 
 moment: Final = count().__next__
 """Returns a number that puts calls and rollbacks in order."""
@@ -124,7 +124,14 @@ def _can_restore(value: object) -> bool:
 
 
 _undone: Final[WeakKeyDictionary[Session, list[SessionUse]]] = WeakKeyDictionary()
+_filtered: Final[WeakKeyDictionary[Session, set[object]]] = WeakKeyDictionary()
 _lock: Final = threading.Lock()
+
+
+def note_filters(session: Session | None, statement: object) -> None:
+    """Note the relationships whose members a query has chosen. A later attempt may use them without that query."""
+    if session is not None and (relationships := private.contained_eagerly(statement)):
+        _filtered.setdefault(session, set()).update(relationships)
 
 
 def mark_stale(session: Session, use: SessionUse, before_use: Callable[[Session], None]) -> None:
@@ -167,7 +174,8 @@ def correct_if_stale(session: Session, call_began: int) -> None:
 
     states = session.identity_map.all_states()
     loaded = [(state.object, _to_reload(state, uses)) for state in states if not state.expired]
-    collections = [(state.object, _collections_to_keep(state, uses)) for state in states]
+    filtered = _filtered.get(session, set())
+    collections = [(state.object, _collections_to_keep(state, uses, filtered)) for state in states]
     for state in states:
         _expire_unchanged(session, state, _untouched(state, uses))
     if session.expire_on_commit:
@@ -182,7 +190,9 @@ def correct_if_stale(session: Session, call_began: int) -> None:
             _keep_filter(instance, name, before, deleted_keys)
 
 
-def _collections_to_keep(state: InstanceState[object], uses: list[SessionUse]) -> dict[str, list[object]]:
+def _collections_to_keep(
+    state: InstanceState[object], uses: list[SessionUse], filtered: set[object]
+) -> dict[str, list[object]]:
     """Return the members of the collections that have a filter, or that the attempt cannot have shortened."""
     written = {name for use in uses for name in use.written.get(state, ())}
     changed_tables = {name for use in uses for name in use.changed_tables}
@@ -192,7 +202,7 @@ def _collections_to_keep(state: InstanceState[object], uses: list[SessionUse]) -
         if not relationship.uselist or name not in unwritten:
             continue
         tables = {column.table.description.lower() for column in relationship.remote_side}
-        if tables.isdisjoint(changed_tables) or private.has_load_criteria(state):
+        if tables.isdisjoint(changed_tables) or relationship in filtered or private.has_load_criteria(state):
             members[name] = [*collection_adapter(state.dict[name])]
     return members
 
