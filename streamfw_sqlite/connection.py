@@ -18,7 +18,7 @@ from streamfw.brokerkit.sql.migrations import Migrations
 from streamfw.brokerkit.sql.own_layout import OwnLayout
 from streamfw.brokerkit.sql.unique_windows import SqlWindows
 from streamfw.contracts.store.processes import StoredReport
-from streamfw.contracts.store.sql import SqlStore, in_thread
+from streamfw.contracts.store.sql import SqlStore
 from streamfw.errors import PublishError, Rejected
 from streamfw.message import Outgoing
 
@@ -90,16 +90,16 @@ class SqliteConnection(SqlStore, SqlWindows, SqlBroadcasts):
     async def processes(self) -> Sequence[StoredReport]:
         """See `ProcessStore.processes`. A process of 0.8 has a row instead. While the database is locked, that process
         overrides its row with a file, which is empty if the process has ended."""
-        in_files = await in_thread(self._reports.read)
+        in_files = await self.database.call_in_reader(self._reports.read)
         latest = {stored.process: stored for stored in (*await super().processes(), *in_files)}
         return [stored for stored in latest.values() if stored.report]
 
     async def note_process(self, process: str, report: bytes | None) -> None:
         """See `ProcessStore.note_process`."""
         if report is None:
-            await in_thread(partial(self._reports.remove, process))
+            await self.database.call_in_reader(partial(self._reports.remove, process))
         else:
-            await in_thread(partial(self._reports.write, process, report))
+            await self.database.call_in_reader(partial(self._reports.write, process, report))
 
     def supplies(self, kind: type, pool: bool = False) -> bool:
         """See `SqlStore.supplies`."""

@@ -42,6 +42,10 @@ class SqliteDatabase(Database):
         """See `Database.read`."""
         return await self._reader.call(lambda: perform(work, self._reader.connection))
 
+    async def call_in_reader(self, function: Callable[[], T]) -> T:
+        """Call a blocking function. A `SyncApp` stops in ``atexit``, when executors no longer accept work."""
+        return await self._reader.call(function)
+
     async def write(self, work: Work[T]) -> T:
         """See `Database.write`."""
         await self.write_lock.take()
