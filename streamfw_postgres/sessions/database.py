@@ -30,7 +30,7 @@ from .abandoned import AbandonedSessions
 from .hosts import Place
 from .login import Login
 from .pooler import PoolerSession, PoolMode, configure, shares_processes
-from .server import identity_of
+from .server import identity_of, is_other_server
 from .settings import Session, open_session
 
 if TYPE_CHECKING:
@@ -150,7 +150,7 @@ class Database:
         if not (is_another and self.needs_primary):
             return
         for session, identity in list(self._lasting.items()):
-            if identity not in (None, self.watch.identity) and not session._transport.is_closing():
+            if is_other_server(identity, self.watch.identity) and not session._transport.is_closing():
                 session._transport.abort()  # the log's stream has taken its transport from asyncpg
 
     async def replicate(self, purpose: str, settings: Mapping[str, str]) -> asyncpg.Connection:

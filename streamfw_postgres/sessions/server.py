@@ -9,7 +9,7 @@ import asyncpg
 
 from streamfw_postgres.errors import cannot_run
 
-__all__ = ["guard_of", "identity_in", "identity_of"]
+__all__ = ["guard_of", "identity_in", "identity_of", "is_other_server"]
 
 # The path of a catalog has the oid of the database, and costs less than a look into pg_database.
 _IDENTITY: Final = (
@@ -29,6 +29,13 @@ async def identity_of(session: asyncpg.Connection) -> str | None:
             raise
         return None
     return identity if _FOUND.fullmatch(_MARK + identity) else None
+
+
+def is_other_server(earlier: str | None, later: str | None) -> bool:
+    """Compare only the start times in two identities, because ``vacuum full`` changes the catalog's path."""
+    if earlier is None or later is None:
+        return False
+    return earlier.partition("@")[0] != later.partition("@")[0]
 
 
 def guard_of(identity: str) -> str:

@@ -10,6 +10,7 @@ from sqlalchemy.orm import Session
 from streamfw import App, Publisher, subscriber
 from streamfw.outbox import Outbox
 from streamfw_postgres import PostgresBroker, Queue, Transaction, Wal
+from streamfw_postgres.sessions.database import Database
 from tests.helpers import eventually
 from tests.services.postgres_pair import pair
 from tests.services.proxy import Proxy
@@ -65,6 +66,18 @@ async def test_transactional_handlers_and_the_log_follow_the_address():
             proxy.redirect("127.0.0.1", new.facts.port)
             await sell(new, 2)
             await eventually(lambda: changes == {1, 2} and app.health().ok)
+
+
+async def test_vacuum_full_ends_no_session_that_holds_locks(database):
+    sessions = Database(database.dsn, 60)
+    locking = await sessions.connect_direct("locking", {})
+    try:
+        await database.administer("vacuum full pg_class")
+        await (await sessions.connect("publishing", {})).close()
+        assert await locking.fetchval("select true")
+    finally:
+        locking.terminate()
+        await sessions.stop()
 
 
 async def test_the_warning_names_its_own_slot_and_no_setting(caplog):
