@@ -239,3 +239,26 @@ async def test_a_process_without_transactions_gives_its_messages_back(make, site
     assert sorted(handled) == [(order, 1) for order in range(40)]
     if cell_name.endswith("key"):
         assert sorted(handled, key=lambda one: one[0] % 8) == sorted(handled, key=lambda one: (one[0] % 8, one))
+
+
+@pytest.mark.slow
+@cells("sqlite_lease-none postgres_lease-key", among=_QUEUES)
+async def test_a_process_without_its_codec_gives_its_messages_back(make, site, monkeypatch):
+    monkeypatch.setattr(stranded, "PATIENCE", 0)
+    monkeypatch.setattr(stranded, "REST", 600)
+    monkeypatch.setattr(fetcher, "TICK", 0.05)
+    attempts = []
+
+    async def ship(order: int, message: Message) -> None:
+        attempts.append(message.attempt)
+
+    async def never_called(order: int) -> None: ...
+
+    async with make(never_called, codec=LacksOneSchema()).running() as ill:
+        await ill.publish(site.name, -1, key="a")
+        (pump,) = pumps_of(ill)
+        await eventually(lambda: pump.counters.released and not pump.in_flight)
+        assert "the registry lacks this schema" in state_of(ill).reason
+        async with make(ship).running():
+            await eventually(lambda: attempts)
+    assert attempts == [1]

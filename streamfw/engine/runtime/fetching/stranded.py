@@ -3,7 +3,8 @@
 Theory of operation
     After `PATIENCE` seconds without a begun handler, the waiting messages are released without an attempt. The pump
     then rests, so that other processes take them, and *probes* with one message. If that cannot begin either, it goes
-    back at the next look. The first begun handler ends the probing.
+    back at the next look. The first begun handler ends the probing. If the codec is unavailable, the pump does not
+    probe. After its rest, it fetches as usual for another `PATIENCE` seconds.
 
     Only a database's queue gets its messages back. Other servers may count each probe: RabbitMQ towards the queue's
     delivery limit, and NATS towards ``max_deliver``, after which it gives the message up.
@@ -57,7 +58,7 @@ class Stranded:
         """Call it about once per second while the pump has messages."""
         if not self._is_on_database or self._life.stopping:
             return
-        if self._has_begun() or self._waits_for_codec():
+        if self._has_begun():
             self._since = math.inf
             self._end_probing()
         elif OPENING in self._flow.troubles and self._flow.counters.released != self._released and self._room.in_flight:
@@ -82,7 +83,7 @@ class Stranded:
         return trouble is not None and isinstance(trouble.__cause__, CodecUnavailable)
 
     def _rest(self) -> None:
-        if not self._room.is_probing:
+        if not self._room.is_probing and not self._waits_for_codec():
             text = "no handler could begin for %g s: leaving the messages to other processes, and trying one at a time"
             SubscriberLog(self._plan.where, self._plan.subscription)(logging.WARNING, text, PATIENCE)
         self._room.is_probing = True
@@ -93,6 +94,9 @@ class Stranded:
         self._after_rest(self._probe)
 
     def _probe(self) -> None:
+        if self._waits_for_codec():
+            self._room.is_probing = False
+            self._since = math.inf
         self._room.unblock("stranded")
         self._room.kept_before_probe = self._room.in_flight
         self._room.wake_fetcher()
