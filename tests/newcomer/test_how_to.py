@@ -215,6 +215,7 @@ def test_dotenv_configures_a_command() -> None:
 
 WITH_SENTRY = """
 import asyncio, functools, logging.handlers, sentry_sdk
+from sentry_sdk.integrations.dedupe import DedupeIntegration
 from streamfw import App, Batch, Retry, subscriber
 from streamfw.testing import TestApp
 
@@ -267,7 +268,9 @@ log = logging.handlers.BufferingHandler(1000)
 logging.getLogger("streamfw").addHandler(log)
 asyncio.run(main())
 assert log.buffer
-assert [one.getMessage() for one in log.buffer if "context variables" in one.getMessage()] == []
+warned = [one.getMessage().partition("(")[0] for one in log.buffer if "context variables" in one.getMessage()]
+sets_a_variable_per_error = hasattr(DedupeIntegration(), "_last_seen")
+assert warned == (["ship", "audit"] if sets_a_variable_per_error else []), warned
 """
 
 
