@@ -12,5 +12,6 @@ Theory of operation
     - `turns`: keeps the guests of concurrent tasks from overlapping.
     - `listeners`: delays ``after_commit`` until the real commit.
     - `stale`: corrects the objects of sessions that outlive a rollback.
+    - `filters`: keeps the filters of their relationships.
     - `named_locks`: notices locks that do not end with the transaction.
 """

@@ -26,9 +26,9 @@ from streamfw.orm.effects import NAMED_LOCKS, Effect, Statement, parsed
 from streamfw.orm.escapes import warn_once
 from streamfw.orm.sqlalchemy_functions import effect_on, forget_functions, writers_in
 
+from .filters import note_filters
 from .ledger import Work
 from .scope import Scope, current_scope
-from .stale import note_filters
 from .turns import EVERYTHING, Reservation
 
 __all__ = ["Guest", "Host", "has_changes"]

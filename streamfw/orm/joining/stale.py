@@ -20,11 +20,12 @@ from weakref import WeakKeyDictionary, WeakSet
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import InstanceState, LoaderCallableStatus, Session
 from sqlalchemy.orm.attributes import flag_modified, instance_state, set_committed_value
-from sqlalchemy.orm.collections import collection_adapter
 
 from streamfw.brokerkit.private import sqlalchemy as private
 
-__all__ = ["SessionUse", "correct_if_stale", "correct_in_this_thread", "mark_stale", "moment", "note_filters"]
+from .filters import members_to_keep, reload, restore_members
+
+__all__ = ["SessionUse", "correct_if_stale", "correct_in_this_thread", "mark_stale", "moment"]
 
 moment: Final = count().__next__
 """Returns a number that puts calls and rollbacks in order."""
@@ -124,14 +125,7 @@ def _can_restore(value: object) -> bool:
 
 
 _undone: Final[WeakKeyDictionary[Session, list[SessionUse]]] = WeakKeyDictionary()
-_filtered: Final[WeakKeyDictionary[Session, set[object]]] = WeakKeyDictionary()
 _lock: Final = threading.Lock()
-
-
-def note_filters(session: Session | None, statement: object) -> None:
-    """Note the relationships whose members a query has chosen. A later attempt may use them without that query."""
-    if session is not None and (relationships := private.contained_eagerly(statement)):
-        _filtered.setdefault(session, set()).update(relationships)
 
 
 def mark_stale(session: Session, use: SessionUse, before_use: Callable[[Session], None]) -> None:
@@ -174,50 +168,26 @@ def correct_if_stale(session: Session, call_began: int) -> None:
 
     states = session.identity_map.all_states()
     loaded = [(state.object, _to_reload(state, uses)) for state in states if not state.expired]
-    filtered = _filtered.get(session, set())
-    collections = [(state.object, _collections_to_keep(state, uses, filtered)) for state in states]
+    changed_tables = {name for use in uses for name in use.changed_tables}
+    kept = {state: members_to_keep(session, state, _only_read(state, uses), changed_tables) for state in states}
+    owners = [(state.object, members) for state, members in kept.items() if members]
     for state in states:
         _expire_unchanged(session, state, _untouched(state, uses))
     if session.expire_on_commit:
         return  # its program expects expired objects
     for instance, names in loaded:
-        if names:
-            with suppress(InvalidRequestError), session.no_autoflush:  # its row may be gone
-                session.refresh(instance, names)
+        with suppress(InvalidRequestError), session.no_autoflush:  # its row may be gone
+            reload(session, instance, names, kept[instance_state(instance)])
     deleted_keys = {key for use in uses for key in use.deleted_keys}
-    for instance, members in collections:
-        for name, before in members.items():
-            _keep_filter(instance, name, before, deleted_keys)
+    for instance, members in owners:
+        with suppress(InvalidRequestError), session.no_autoflush:
+            restore_members(session, instance, members, deleted_keys)
 
 
-def _collections_to_keep(
-    state: InstanceState[object], uses: list[SessionUse], filtered: set[object]
-) -> dict[str, list[object]]:
-    """Return the members of the collections that have a filter, or that the attempt cannot have shortened."""
+def _only_read(state: InstanceState[object], uses: list[SessionUse]) -> set[str]:
+    """Return the attributes that the failed calls have loaded, and not written."""
     written = {name for use in uses for name in use.written.get(state, ())}
-    changed_tables = {name for use in uses for name in use.changed_tables}
-    unwritten = state.unmodified.intersection(state.dict) - written - _untouched(state, uses)
-    members = {}
-    for name, relationship in state.mapper.relationships.items():
-        if not relationship.uselist or name not in unwritten:
-            continue
-        tables = {column.table.description.lower() for column in relationship.remote_side}
-        if tables.isdisjoint(changed_tables) or relationship in filtered or private.has_load_criteria(state):
-            members[name] = [*collection_adapter(state.dict[name])]
-    return members
-
-
-def _keep_filter(instance: object, name: str, before: list[object], deleted_keys: set[object]) -> None:
-    """A refresh forgets the criteria and the order that a collection was loaded with. Only deleted members may return,
-    and only the database knows their places."""
-    if name not in vars(instance):
-        return
-    present = {instance_state(one).key: one for one in collection_adapter(vars(instance)[name])}
-    keys = [instance_state(one).key for one in before]
-    if not deleted_keys.isdisjoint(present):
-        allowed = deleted_keys.union(keys)
-        keys = [key for key in present if key in allowed]
-    set_committed_value(instance, name, [present[key] for key in keys if key in present])
+    return state.unmodified.intersection(state.dict) - written - _untouched(state, uses)
 
 
 def _changed(state: InstanceState[object]) -> set[str]:
