@@ -1,7 +1,7 @@
 """A relationship to one object keeps its filter in a session that outlives a failed attempt."""
 
 import pytest
-from sqlalchemy import ForeignKey, select, text
+from sqlalchemy import ForeignKey, event, select, text
 from sqlalchemy.orm import (
     DeclarativeBase,
     Mapped,
@@ -25,6 +25,7 @@ class Customer(Base):
     __tablename__ = "customer"
     id: Mapped[int] = mapped_column(primary_key=True)
     coupon: Mapped["Coupon | None"] = relationship(viewonly=True)
+    coupons: Mapped[list["Coupon"]] = relationship(viewonly=True)
 
 
 class Coupon(Base):
@@ -113,9 +114,83 @@ async def test_a_retry_does_not_see_an_undone_link(site, maker, attribute, condi
 
 
 @on("sqlite")
-async def test_a_retry_sees_the_object_that_the_failed_attempt_has_deleted(site, maker):
+@pytest.mark.parametrize(("deleted", "expected"), [(2, 2), (1, None)], ids=["its own", "that of another customer"])
+async def test_only_a_deleted_object_returns(site, maker, deleted, expected):
     async def delete(session):
-        await session.delete(await session.get(Coupon, 2))
+        await session.delete(await session.get(Coupon, deleted))
 
-    query = first_with(Customer.coupon, Coupon.id == 2)
-    assert await id_in_retry(site, maker, query, "coupon", delete) == 2
+    site.sql("update coupon set customer_id = 2 where id = 1")
+    query = first_with(Customer.coupon, Coupon.id == deleted)
+    assert await id_in_retry(site, maker, query, "coupon", delete) == expected
+
+
+@on("sqlite")
+async def test_an_object_that_the_session_had_before_keeps_its_filter(site, maker):
+    async def fetch(session):
+        session.info["customer"] = await session.get(Customer, 1)
+
+    query = first_with(Customer.coupon, Coupon.id == 2, selectinload)
+    assert await id_in_retry(site, maker, query, "coupon", fetch) == 2
+
+
+@on("sqlite")
+async def test_a_nested_filter_is_kept(site, maker):
+    async def handler(n: int):
+        coupon = await session.scalar(select(Coupon).where(Coupon.id == 1).options(nested))
+        await session.execute(text("update coupon set uses = 1"))
+        seen.append((coupon, coupon.customer.coupon.id, [one.id for one in coupon.customer.coupons]))
+        await session.commit()
+
+    seen = []
+    second = Coupon.id == 2
+    nested = selectinload(Coupon.customer).options(
+        selectinload(Customer.coupon.and_(second)), selectinload(Customer.coupons.and_(second))
+    )
+    async with maker(expire_on_commit=False) as session:
+        await sales(site, maker, handler)
+    assert [ids for _, *ids in seen] == [[2, [2]]] * 2
+
+
+@on("sqlite")
+async def test_a_retry_can_insert_the_undone_rows_again(site, maker):
+    async def handler(n: int):
+        await session.execute(text("insert into customer values (1)"))
+        await session.execute(text("insert into coupon values (2, 1, 0)"))
+        owners.append(await session.scalar(first_with(Customer.coupon, Coupon.id == 2)))
+        await session.commit()
+
+    owners = []
+    site.sql("delete from customer")
+    site.sql("delete from coupon")
+    async with maker(expire_on_commit=False) as session:
+        await sales(site, maker, handler)
+    assert owners[1].coupon.id == 2
+
+
+@on("sqlite")
+async def test_a_listener_sees_no_query_that_the_program_has_not_sent(site, maker):
+    def require_tenant(execution):
+        if execution.is_select and not (execution.is_column_load or execution.is_relationship_load):
+            assert execution.execution_options["tenant"] == "a"
+
+    async def listen(session):
+        event.listen(session.sync_session, "do_orm_execute", require_tenant)
+
+    query = first_with(Customer.coupon, Coupon.id == 2).execution_options(tenant="a")
+    assert await id_in_retry(site, maker, query, "coupon", listen) == 2
+
+
+@on("sqlite")
+@pytest.mark.filterwarnings("ignore:.*noload.*:DeprecationWarning")
+async def test_a_relationship_that_never_loads_itself_keeps_its_object(site, maker):
+    class Base(DeclarativeBase): ...
+
+    class Owner(Base):
+        __table__ = Customer.__table__
+
+    class Voucher(Base):
+        __table__ = Coupon.__table__
+        owner = relationship(Owner, lazy="noload", viewonly=True)
+
+    query = first_with(Voucher.owner, Owner.id == 1)
+    assert await id_in_retry(site, maker, query, "owner", sending("select 1")) == 1

@@ -6,51 +6,102 @@ earlier members that the database still has. Only members that the attempt has d
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import select
-from sqlalchemy.orm import InstanceState, RelationshipDirection, RelationshipProperty, Session, with_parent
+from sqlalchemy.orm import InstanceState, RelationshipDirection, RelationshipProperty, Session
 from sqlalchemy.orm.attributes import instance_state, set_committed_value
 from sqlalchemy.orm.collections import collection_adapter
 
 from streamfw.brokerkit.private import sqlalchemy as private
 
-__all__ = ["Members", "members_to_keep", "note_filters", "reload", "restore_members"]
+__all__ = ["IdentityKey", "KeptMembers", "note_filters"]
 
-Members = dict[RelationshipProperty[object], list[object]]
-"""The related objects of one object. A relationship to one object has one member, or none."""
+IdentityKey = tuple[type, tuple[object, ...], object]
+_Relationship = RelationshipProperty[object]
 
 _filtered: Final[WeakKeyDictionary[Session, set[object]]] = WeakKeyDictionary()
 
 
 def note_filters(session: Session | None, statement: object) -> None:
     """Note the relationships whose members a query has chosen. A later attempt may use them without that query."""
-    if session is not None and (relationships := private.contained_eagerly(statement)):
+    if session is not None and (relationships := private.filtered_by_statement(statement)):
         _filtered.setdefault(session, set()).update(relationships)
 
 
-def members_to_keep(
-    session: Session, state: InstanceState[object], names: set[str], changed_tables: set[str]
-) -> Members:
-    """Return the members of those relationships among `names` that a refresh could get wrong."""
-    filtered = private.loaded_with_criteria(state).union(_filtered.get(session, ()))
-    members: Members = {}
-    for name, relationship in state.mapper.relationships.items():
-        if name not in names:
-            continue
-        value = state.dict[name]
-        if relationship.uselist:
-            tables = {column.table.description.lower() for column in relationship.remote_side}
-            if tables.isdisjoint(changed_tables) or relationship in filtered:
-                members[relationship] = [*collection_adapter(value)]
-        elif relationship in filtered and not _follows_from_key(state, relationship):
-            members[relationship] = [] if value is None else [value]
-    return members
+class KeptMembers:
+    """The members of those relationships of one object that a refresh could get wrong.
+
+    `names` are the attributes that the attempt has only read. A relationship to one object has one member, or none.
+    """
+
+    def __init__(
+        self, state: InstanceState[object], names: set[str], changed_tables: set[str], deleted_keys: set[IdentityKey]
+    ) -> None:
+        self._deleted_keys = deleted_keys
+        self._to_filter: dict[_Relationship, list[object]] = {}
+        self._to_set: dict[_Relationship, list[object]] = {}
+        filtered = _filtered_relationships(state)
+        for name, relationship in state.mapper.relationships.items():
+            if name not in names:
+                continue
+            members = _members(state, relationship)
+            if relationship not in filtered:
+                if relationship.uselist and _tables_of_members(relationship).isdisjoint(changed_tables):
+                    self._to_filter[relationship] = members
+            elif relationship.lazy in ("noload", None):  # a refresh would find nothing
+                self._to_set[relationship] = members
+            elif relationship.uselist or self._may_get_deleted_member(relationship, members):
+                self._to_filter[relationship] = members
+            elif not _follows_from_key(state, relationship):  # a refresh would take any of several rows
+                self._to_set[relationship] = members
+
+    def before_refresh(self, instance: object) -> set[str]:
+        """Set the relationships that no refresh may load, not even that of a parent. Return their names."""
+        for relationship, before in self._to_set.items():
+            _set_members(instance, relationship, before)
+        return {relationship.key for relationship in self._to_set}
+
+    def after_refresh(self, session: Session, instance: object, gone: set[InstanceState[object]]) -> None:
+        """Apply the filters again. `gone` has the objects whose rows the refresh has not found."""
+        for relationship, before in self._to_filter.items():
+            if relationship.key in vars(instance):
+                stored = _members(instance_state(instance), relationship)
+                _set_members(instance, relationship, self._remaining(stored, before))
+        for relationship, before in self._to_set.items():
+            states = map(instance_state, (instance, *before))
+            if any(state in gone or not state.persistent for state in states) and instance in session:
+                session.expire(instance, [relationship.key])  # the retry's query fills it
+
+    def _may_get_deleted_member(self, relationship: _Relationship, members: list[object]) -> bool:
+        if relationship.direction is RelationshipDirection.MANYTOONE:
+            return False  # its foreign key decides
+        if any(instance_state(one).persistent for one in members):
+            return False
+        return any(issubclass(relationship.mapper.class_, key[0]) for key in self._deleted_keys)
+
+    def _remaining(self, stored: list[object], before: list[object]) -> list[object]:
+        """Only the database knows the places of the members that return."""
+        present = {instance_state(one).key: one for one in stored}
+        keys = [instance_state(one).key for one in before]
+        if not self._deleted_keys.isdisjoint(present):
+            allowed = self._deleted_keys.union(keys)
+            keys = [key for key in present if key in allowed]
+        return [present[key] for key in keys if key in present]
 
 
-def _follows_from_key(state: InstanceState[object], relationship: RelationshipProperty[object]) -> bool:
+def _filtered_relationships(state: InstanceState[object]) -> set[object]:
+    filtered = private.filtered_by_options(state)
+    if state.session is not None:
+        filtered.update(_filtered.get(state.session, ()))
+    return filtered
+
+
+def _tables_of_members(relationship: _Relationship) -> set[str]:
+    return {column.table.description.lower() for column in relationship.remote_side}
+
+
+def _follows_from_key(state: InstanceState[object], relationship: _Relationship) -> bool:
     """A filter has no choice if the key is null, or if a many-to-one has found its only object."""
     if relationship.direction is RelationshipDirection.MANYTOONE and state.dict[relationship.key] is not None:
         return True
@@ -58,37 +109,13 @@ def _follows_from_key(state: InstanceState[object], relationship: RelationshipPr
     return any(name in state.dict and state.dict[name] is None for name in names)
 
 
-def reload(session: Session, instance: object, names: set[str], members: Members) -> None:
-    """Refresh attributes, except for the relationships to one object that `restore_members` sets."""
-    if names := names - {relationship.key for relationship in members if not relationship.uselist}:
-        session.refresh(instance, names)
+def _members(state: InstanceState[object], relationship: _Relationship) -> list[object]:
+    value = state.dict[relationship.key]
+    if relationship.uselist:
+        return [*collection_adapter(value)]
+    return [] if value is None else [value]
 
 
-def restore_members(session: Session, instance: object, members: Members, deleted_keys: set[object]) -> None:
-    """Apply the filters again, after `reload`."""
-    for relationship, before in members.items():
-        if not relationship.uselist:
-            candidates = _candidates(session, instance, relationship)
-            chosen = _remaining(candidates, before, set()) or _remaining(candidates, [], deleted_keys)
-            set_committed_value(instance, relationship.key, next(iter(chosen), None))
-        elif relationship.key in vars(instance):
-            stored = collection_adapter(vars(instance)[relationship.key])
-            set_committed_value(instance, relationship.key, _remaining(stored, before, deleted_keys))
-
-
-def _candidates(session: Session, instance: object, relationship: RelationshipProperty[object]) -> list[object]:
-    """Return the objects among which a filter chooses one. A refresh would warn if there are several."""
-    if relationship.direction is RelationshipDirection.MANYTOONE:
-        return []  # the filter has refused the only one
-    query = select(relationship.entity).where(with_parent(instance, getattr(type(instance), relationship.key)))
-    return [*session.scalars(query).unique()]
-
-
-def _remaining(stored: Iterable[object], before: list[object], deleted_keys: set[object]) -> list[object]:
-    """Return the earlier members that are stored, and the deleted ones. Only the database knows the places of those."""
-    present = {instance_state(one).key: one for one in stored}
-    keys = [instance_state(one).key for one in before]
-    if not deleted_keys.isdisjoint(present):
-        allowed = deleted_keys.union(keys)
-        keys = [key for key in present if key in allowed]
-    return [present[key] for key in keys if key in present]
+def _set_members(instance: object, relationship: _Relationship, members: list[object]) -> None:
+    value = members if relationship.uselist else next(iter(members), None)
+    set_committed_value(instance, relationship.key, value)

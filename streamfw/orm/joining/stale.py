@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Hashable, Iterable
-from contextlib import suppress
 from itertools import count
 from typing import Final
 from weakref import WeakKeyDictionary, WeakSet
@@ -23,7 +22,7 @@ from sqlalchemy.orm.attributes import flag_modified, instance_state, set_committ
 
 from streamfw.brokerkit.private import sqlalchemy as private
 
-from .filters import members_to_keep, reload, restore_members
+from .filters import IdentityKey, KeptMembers
 
 __all__ = ["SessionUse", "correct_if_stale", "correct_in_this_thread", "mark_stale", "moment"]
 
@@ -46,7 +45,7 @@ class SessionUse:
         self.inserted: WeakSet[InstanceState[object]] = WeakSet()
         self.updated: WeakSet[InstanceState[object]] = WeakSet()
         self.written: WeakKeyDictionary[InstanceState[object], set[str]] = WeakKeyDictionary()
-        self.deleted_keys: set[object] = set()
+        self.deleted_keys: set[IdentityKey] = set()
         self.undone_at = 0
         self.began = moment()
         self.before: dict[InstanceState[object], dict[str, object]] = {}
@@ -68,7 +67,7 @@ class SessionUse:
 
     def note_flush(self, session: Session) -> None:
         """Note the written attributes. The others of an updated object stay readable after a rollback."""
-        self.deleted_keys.update(instance_state(one).key for one in session.deleted)
+        self.deleted_keys.update(session.identity_key(instance=one) for one in session.deleted)
         for state in map(instance_state, session.dirty):
             names = self.written.setdefault(state, set())
             names.update(_changed(state))
@@ -166,22 +165,35 @@ def correct_if_stale(session: Session, call_began: int) -> None:
     for use in uses:
         use.undo(session, discards_changes=False)
 
-    states = session.identity_map.all_states()
-    loaded = [(state.object, _to_reload(state, uses)) for state in states if not state.expired]
+    instances = {instance_state(one): one for one in session.identity_map.values()}
     changed_tables = {name for use in uses for name in use.changed_tables}
-    kept = {state: members_to_keep(session, state, _only_read(state, uses), changed_tables) for state in states}
-    owners = [(state.object, members) for state, members in kept.items() if members]
-    for state in states:
+    deleted_keys = {key for use in uses for key in use.deleted_keys}
+    kept = {state: KeptMembers(state, _only_read(state, uses), changed_tables, deleted_keys) for state in instances}
+    loaded = {state: _to_reload(state, uses) for state in instances if not state.expired}
+    for state in instances:
         _expire_unchanged(session, state, _untouched(state, uses))
     if session.expire_on_commit:
         return  # its program expects expired objects
-    for instance, names in loaded:
-        with suppress(InvalidRequestError), session.no_autoflush:  # its row may be gone
-            reload(session, instance, names, kept[instance_state(instance)])
-    deleted_keys = {key for use in uses for key in use.deleted_keys}
-    for instance, members in owners:
-        with suppress(InvalidRequestError), session.no_autoflush:
-            restore_members(session, instance, members, deleted_keys)
+
+    restored = {state: kept[state].before_refresh(instance) for state, instance in instances.items()}
+    gone = set()
+    for state, names in loaded.items():
+        if not _refresh(session, instances[state], names - restored[state]):
+            gone.add(state)
+    for state, instance in instances.items():
+        kept[state].after_refresh(session, instance, gone)
+
+
+def _refresh(session: Session, instance: object, names: set[str]) -> bool:
+    """Return False if the row is gone."""
+    if not names:
+        return True
+    try:
+        with session.no_autoflush:
+            session.refresh(instance, names)
+    except InvalidRequestError:
+        return False
+    return True
 
 
 def _only_read(state: InstanceState[object], uses: list[SessionUse]) -> set[str]:
