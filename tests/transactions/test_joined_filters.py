@@ -10,6 +10,7 @@ from sqlalchemy.orm import (
     mapped_column,
     relationship,
     selectinload,
+    with_loader_criteria,
 )
 
 from .service_layer import open_accounts
@@ -194,3 +195,70 @@ async def test_a_relationship_that_never_loads_itself_keeps_its_object(site, mak
 
     query = first_with(Voucher.owner, Owner.id == 1)
     assert await id_in_retry(site, maker, query, "owner", sending("select 1")) == 1
+
+
+@on("sqlite")
+async def test_get_does_not_find_an_owner_whose_row_is_undone(site, maker):
+    async def handler(n: int):
+        found.append(await session.get(Customer, 1))
+        await session.execute(text("insert into customer values (1)"))
+        owners.append(await session.scalar(first_with(Customer.coupon, Coupon.id == 2)))
+        await session.commit()
+
+    found = []
+    owners = []
+    site.sql("delete from customer")
+    async with maker(expire_on_commit=False) as session:
+        await sales(site, maker, handler)
+    assert found == [None, None]
+
+
+@on("sqlite")
+@pytest.mark.filterwarnings("ignore:Multiple rows returned")  # the refresh looks for the deleted row among both
+async def test_a_retry_can_use_up_the_chosen_object_again(site, maker):
+    async def handler(n: int):
+        customer = await session.scalar(first_with(Customer.coupon, Coupon.id == 2))
+        owners.append(customer)
+        await session.delete(customer.coupon)
+        await session.commit()
+
+    owners = []
+    async with maker(expire_on_commit=False) as session:
+        await sales(site, maker, handler)
+    assert site.sql("select id from coupon") == [(1,)]
+
+
+@on("sqlite")
+async def test_any_filter_is_kept_if_its_table_is_unchanged(site, maker):
+    async def fetch(session):
+        session.info["customer"] = await session.get(Customer, 1)
+
+    criteria = with_loader_criteria(Coupon, Coupon.id == 2)
+    query = select(Customer).where(Customer.id == 1).options(selectinload(Customer.coupon), criteria)
+    assert await id_in_retry(site, maker, query, "coupon", fetch) == 2
+
+
+@on("sqlite")
+@pytest.mark.parametrize("lazy", ["dynamic", "write_only"])
+async def test_a_relationship_that_holds_no_members_costs_no_attempt(site, maker, lazy):
+    class Base(DeclarativeBase): ...
+
+    class Voucher(Base):
+        __table__ = Coupon.__table__.to_metadata(Base.metadata)
+
+    class Owner(Base):
+        __table__ = Customer.__table__.to_metadata(Base.metadata)
+        vouchers = relationship(Voucher, lazy=lazy)
+
+    async def handler(n: int):
+        await session.execute(text("update account set balance = balance + 1"))
+        session.add(owner)
+        await session.commit()
+
+    async with maker(expire_on_commit=False) as session:
+        owner = await session.get(Owner, 1)
+        owner.vouchers.add(Voucher(id=3))
+        await session.commit()
+        session.expunge(owner)
+        await sales(site, maker, handler)
+    assert site.sql("select balance from account") == [(101,)]

@@ -2,6 +2,9 @@
 
 A refresh forgets the criteria and the order that a relationship was loaded with. So the relationship gets those of its
 earlier members that the database still has. Only members that the attempt has deleted may return.
+
+A collection is refreshed, and then filtered. A relationship to one object is set without a query where possible,
+because its refresh would take any of the rows among which the filter has chosen.
 """
 
 from __future__ import annotations
@@ -43,17 +46,16 @@ class KeptMembers:
         self._to_set: dict[_Relationship, list[object]] = {}
         filtered = _filtered_relationships(state)
         for name, relationship in state.mapper.relationships.items():
-            if name not in names:
+            if name not in names or relationship.lazy in ("dynamic", "write_only"):
+                continue
+            if relationship not in filtered and not _tables_of_members(relationship).isdisjoint(changed_tables):
                 continue
             members = _members(state, relationship)
-            if relationship not in filtered:
-                if relationship.uselist and _tables_of_members(relationship).isdisjoint(changed_tables):
-                    self._to_filter[relationship] = members
-            elif relationship.lazy in ("noload", None):  # a refresh would find nothing
+            if relationship.lazy in ("noload", None):  # a refresh would find nothing
                 self._to_set[relationship] = members
             elif relationship.uselist or self._may_get_deleted_member(relationship, members):
                 self._to_filter[relationship] = members
-            elif not _follows_from_key(state, relationship):  # a refresh would take any of several rows
+            elif not _follows_from_key(state, relationship):
                 self._to_set[relationship] = members
 
     def before_refresh(self, instance: object) -> set[str]:
@@ -65,13 +67,18 @@ class KeptMembers:
     def after_refresh(self, session: Session, instance: object, gone: set[InstanceState[object]]) -> None:
         """Apply the filters again. `gone` has the objects whose rows the refresh has not found."""
         for relationship, before in self._to_filter.items():
-            if relationship.key in vars(instance):
-                stored = _members(instance_state(instance), relationship)
-                _set_members(instance, relationship, self._remaining(stored, before))
+            if relationship.key not in vars(instance):
+                continue
+            stored = _members(instance_state(instance), relationship)
+            remaining = self._remaining(stored, before)
+            has_taken_another_row = not relationship.uselist and before and stored and not remaining
+            if has_taken_another_row:
+                session.expire(instance, [relationship.key])  # only the retry's query can find the deleted one
+            else:
+                _set_members(instance, relationship, remaining)
         for relationship, before in self._to_set.items():
-            states = map(instance_state, (instance, *before))
-            if any(state in gone or not state.persistent for state in states) and instance in session:
-                session.expire(instance, [relationship.key])  # the retry's query fills it
+            existing = [one for one in before if instance_state(one).persistent and instance_state(one) not in gone]
+            _set_members(instance, relationship, existing)
 
     def _may_get_deleted_member(self, relationship: _Relationship, members: list[object]) -> bool:
         if relationship.direction is RelationshipDirection.MANYTOONE:

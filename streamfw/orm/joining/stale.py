@@ -67,7 +67,7 @@ class SessionUse:
 
     def note_flush(self, session: Session) -> None:
         """Note the written attributes. The others of an updated object stay readable after a rollback."""
-        self.deleted_keys.update(session.identity_key(instance=one) for one in session.deleted)
+        self.deleted_keys.update(state.key for state in map(instance_state, session.deleted) if state.key)
         for state in map(instance_state, session.dirty):
             names = self.written.setdefault(state, set())
             names.update(_changed(state))
@@ -90,8 +90,9 @@ class SessionUse:
 
     def undo(self, session: Session, discards_changes: bool) -> None:
         """Expunge the inserted objects, and expire the updated ones."""
-        for state in {*self.inserted, *self.updated}:
-            if state.session is not session or not state.persistent:
+        held = {state: state.object for state in (*self.inserted, *self.updated)}  # an expiry could free them
+        for state, instance in held.items():
+            if instance is None or state.session is not session or not state.persistent:
                 continue
             if state in self.inserted:
                 private.expunge_alone(session, state)
@@ -181,7 +182,10 @@ def correct_if_stale(session: Session, call_began: int) -> None:
         if not _refresh(session, instances[state], names - restored[state]):
             gone.add(state)
     for state, instance in instances.items():
-        kept[state].after_refresh(session, instance, gone)
+        if state not in gone:
+            kept[state].after_refresh(session, instance, gone)
+        elif state.persistent:
+            _expire_unchanged(session, state, set())  # so that `get` looks for its row
 
 
 def _refresh(session: Session, instance: object, names: set[str]) -> bool:
