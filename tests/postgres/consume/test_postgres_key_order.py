@@ -115,14 +115,13 @@ async def test_order_while_keys_become_hot_and_commits_are_late(database, late, 
 async def test_ordered_claims_read_each_row_once_beside_an_open_transaction(database, late):
     async with kit(database, poll=60) as on, late.transaction(isolation="repeatable_read"):
         source = await on.open("q", ordered_by="key")
+        on.connection.poller.discard(source)  # polls and ticks read from the beginning, and come by the clock
         await send(late, "open", 1)
         for _ in range(40):
             await send(on.sql, "a", *range(50))
             source.wake()
             await handled(source, 50)
-            source._timing.tick_at = source._timing._earliest_tick = (
-                math.inf
-            )  # ticks read from the beginning, and come by the clock
+            source._timing.tick_at = source._timing._earliest_tick = math.inf
             source._timing.is_idle = False
         await on.flush_statistics()
         reads = "select idx_tup_read from pg_stat_user_indexes where indexrelname = $1"
