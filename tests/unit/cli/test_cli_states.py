@@ -42,6 +42,8 @@ def test_a_held_key_and_busy_workers(tmp_path: Path, monkeypatch: pytest.MonkeyP
         running = start("shop:app", "--http", "127.0.0.1:0")
         running.until_said("KeyError")
         live = ("status", *broker, "--process", port_of(running))
+        # Until its handler counts as slow, `bills` is busy only while the process has the second message.
+        running.until(lambda: "a handler has run for" in run(*live, "--json")[1], "a slow handler")
         running.until(lambda: [one["state"] for one in json.loads(run(*live, "--json")[1])] == ["busy", "held"], "both")
         out = run(*live)[1]
         (line,) = [one for one in out.splitlines() if "by a key" in one]
