@@ -147,6 +147,16 @@ class Running:
         self.process.send_signal(number)
         return self.code()
 
+    def kill(self) -> None:
+        """Kill what is left of it and of its workers."""
+        if self.process.poll() is None:
+            self.children()
+            self.process.kill()
+            self.process.wait()
+        for child in self.seen:
+            if child.is_running():
+                child.kill()
+
     def code(self) -> int:
         return self.process.wait(timeout=DEADLINE)
 
@@ -170,12 +180,8 @@ def starting(directory: Path) -> Iterator[Start]:
         started.append(Running(directory, arguments, **environ))
         return started[-1]
 
-    yield begin
-    for running in started:
-        if running.process.poll() is None:
-            running.children()
-            running.process.kill()
-            running.process.wait()
-        for child in running.seen:
-            if child.is_running():
-                child.kill()
+    try:
+        yield begin
+    finally:
+        for running in started:
+            running.kill()
