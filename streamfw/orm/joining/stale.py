@@ -26,6 +26,8 @@ from .filters import IdentityKey, KeptMembers
 
 __all__ = ["SessionUse", "correct_if_stale", "correct_in_this_thread", "mark_stale", "moment"]
 
+_Names = dict[InstanceState[object], set[str]]
+
 moment: Final = count().__next__
 """Returns a number that puts calls and rollbacks in order."""
 
@@ -167,14 +169,33 @@ def correct_if_stale(session: Session, call_began: int) -> None:
         use.undo(session, discards_changes=False)
 
     instances = {instance_state(one): one for one in session.identity_map.values()}
+    untouched = {state: _untouched(state, uses) for state in instances}
+    if session.expire_on_commit:  # its program expects expired objects
+        _expire_doubtful(session, untouched)
+    else:
+        _reload(session, instances, untouched, uses)
+
+
+def _expire_doubtful(session: Session, untouched: _Names) -> None:
+    for state, names in untouched.items():
+        _expire_unchanged(session, state, names)
+
+
+def _reload(
+    session: Session, instances: dict[InstanceState[object], object], untouched: _Names, uses: list[SessionUse]
+) -> None:
     changed_tables = {name for use in uses for name in use.changed_tables}
     deleted_keys = {key for use in uses for key in use.deleted_keys}
-    kept = {state: KeptMembers(state, _only_read(state, uses), changed_tables, deleted_keys) for state in instances}
-    loaded = {state: _to_reload(state, uses) for state in instances if not state.expired}
+    kept = {}
+    loaded = {}
     for state in instances:
-        _expire_unchanged(session, state, _untouched(state, uses))
-    if session.expire_on_commit:
-        return  # its program expects expired objects
+        written = {name for use in uses for name in use.written.get(state, ())}
+        only_read = state.unmodified.intersection(state.dict) - written - untouched[state]
+        kept[state] = KeptMembers(state, only_read, changed_tables, deleted_keys)
+        if not state.expired:
+            never_loaded = state.unloaded - written
+            loaded[state] = state.unmodified - never_loaded - untouched[state]
+    _expire_doubtful(session, untouched)
 
     restored = {state: kept[state].before_refresh(instance) for state, instance in instances.items()}
     gone = set()
@@ -200,21 +221,9 @@ def _refresh(session: Session, instance: object, names: set[str]) -> bool:
     return True
 
 
-def _only_read(state: InstanceState[object], uses: list[SessionUse]) -> set[str]:
-    """Return the attributes that the failed calls have loaded, and not written."""
-    written = {name for use in uses for name in use.written.get(state, ())}
-    return state.unmodified.intersection(state.dict) - written - _untouched(state, uses)
-
-
 def _changed(state: InstanceState[object]) -> set[str]:
     loadable = {*state.dict, *state.mapper.column_attrs.keys()}  # a write-only relationship is in neither
     return loadable.intersection(state.mapper.attrs.keys()) - state.unmodified
-
-
-def _to_reload(state: InstanceState[object], uses: list[SessionUse]) -> set[str]:
-    written = {name for use in uses for name in use.written.get(state, ())}
-    never_loaded = state.unloaded - written
-    return state.unmodified - never_loaded - _untouched(state, uses)
 
 
 def _untouched(state: InstanceState[object], uses: list[SessionUse]) -> set[str]:
