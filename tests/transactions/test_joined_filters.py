@@ -4,10 +4,14 @@ import pytest
 from sqlalchemy import ForeignKey, event, select, text
 from sqlalchemy.orm import (
     DeclarativeBase,
+    Load,
     Mapped,
+    aliased,
     contains_eager,
+    foreign,
     joinedload,
     mapped_column,
+    noload,
     relationship,
     selectinload,
     with_loader_criteria,
@@ -262,3 +266,77 @@ async def test_a_relationship_that_holds_no_members_costs_no_attempt(site, maker
         session.expunge(owner)
         await sales(site, maker, handler)
     assert site.sql("select balance from account") == [(101,)]
+
+
+@on("sqlite")
+@pytest.mark.filterwarnings("ignore:.*noload.*:DeprecationWarning")
+@pytest.mark.parametrize(
+    "others",
+    [lambda: noload("*"), lambda: Load(Customer).noload("*")],
+    ids=["of all classes", "of the owner"],
+)
+async def test_an_option_that_loads_nothing_else_keeps_the_members(site, maker, others):
+    async def handler(n: int):
+        customer = await session.scalar(query)
+        await session.execute(text("update account set balance = 1"))
+        seen.append((customer, customer.coupon.id, [one.id for one in customer.coupons]))
+        await session.commit()
+
+    seen = []
+    query = first_with(Customer.coupon, Coupon.id == 2).options(contains_eager(Customer.coupons), others())
+    async with maker(expire_on_commit=False) as session:
+        await sales(site, maker, handler)
+    assert [ids for _, *ids in seen] == [[2, [2]]] * 2
+
+
+@on("sqlite")
+async def test_a_filter_chooses_among_the_rows_of_a_key_that_is_not_unique(site, maker):
+    class Base(DeclarativeBase): ...
+
+    class Voucher(Base):
+        __table__ = Coupon.__table__.to_metadata(Base.metadata)
+
+    class Owner(Base):
+        __table__ = Customer.__table__.to_metadata(Base.metadata)
+        voucher = relationship(Voucher, primaryjoin=foreign(__table__.c.id) == Voucher.customer_id, viewonly=True)
+
+    query = first_with(Owner.voucher, Voucher.id == 2)
+    assert await id_in_retry(site, maker, query, "voucher", sending("select 1")) == 2
+
+
+@on("sqlite")
+async def test_a_retry_does_not_see_an_undone_link_to_a_unique_column(site, maker):
+    class Base(DeclarativeBase): ...
+
+    class Owner(Base):
+        __tablename__ = "owner"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        number: Mapped[int] = mapped_column(unique=True)
+
+    class Voucher(Base):
+        __tablename__ = "coupon"
+        id: Mapped[int] = mapped_column(primary_key=True)
+        customer_id: Mapped[int] = mapped_column(ForeignKey(Owner.number))
+        owner = relationship(Owner)
+
+    site.sql("create table owner as select id, id number from customer")
+    query = first_with(Voucher.owner, Owner.id > 0)
+    assert await id_in_retry(site, maker, query, "owner", sending("update coupon set customer_id = 2")) == 1
+
+
+@on("sqlite")
+async def test_a_relationship_to_a_subquery_does_not_keep_an_undone_write(site, maker):
+    class Base(DeclarativeBase): ...
+
+    class Voucher(Base):
+        __table__ = Coupon.__table__.to_metadata(Base.metadata)
+
+    unused = aliased(Voucher, select(Voucher).where(Voucher.uses == 0).subquery())
+
+    class Owner(Base):
+        __table__ = Customer.__table__.to_metadata(Base.metadata)
+        voucher = relationship(unused, primaryjoin=__table__.c.id == unused.customer_id, uselist=False, viewonly=True)
+
+    site.sql("update coupon set uses = 1 where id = 1")
+    query = select(Owner).where(Owner.id == 1).options(selectinload(Owner.voucher))
+    assert await id_in_retry(site, maker, query, "voucher", sending("update coupon set uses = 1 - uses")) == 2

@@ -12,9 +12,11 @@ from __future__ import annotations
 from typing import Final
 from weakref import WeakKeyDictionary
 
+from sqlalchemy import TableClause
 from sqlalchemy.orm import InstanceState, RelationshipDirection, RelationshipProperty, Session
 from sqlalchemy.orm.attributes import instance_state, set_committed_value
 from sqlalchemy.orm.collections import collection_adapter
+from sqlalchemy.sql import visitors
 
 from streamfw.brokerkit.private import sqlalchemy as private
 
@@ -45,18 +47,19 @@ class KeptMembers:
         self._to_filter: dict[_Relationship, list[object]] = {}
         self._to_set: dict[_Relationship, list[object]] = {}
         filtered = _filtered_relationships(state)
-        for name, relationship in state.mapper.relationships.items():
-            if name not in names or relationship.lazy in ("dynamic", "write_only"):
-                continue
-            if relationship not in filtered and not _tables_of_members(relationship).isdisjoint(changed_tables):
-                continue
-            members = _members(state, relationship)
-            if relationship.lazy in ("noload", None):  # a refresh would find nothing
-                self._to_set[relationship] = members
-            elif relationship.uselist or self._may_get_deleted_member(relationship, members):
-                self._to_filter[relationship] = members
-            elif not _follows_from_key(state, relationship):
-                self._to_set[relationship] = members
+        for relationship in _relationships_with_members(state, names):
+            is_filtered = relationship in filtered
+            if is_filtered or _tables_of_members(relationship).isdisjoint(changed_tables):
+                self._keep(state, relationship, is_filtered)
+
+    def _keep(self, state: InstanceState[object], relationship: _Relationship, is_filtered: bool) -> None:
+        members = _members(state, relationship)
+        if _refresh_finds_nothing(state, relationship, is_filtered):
+            self._to_set[relationship] = members
+        elif relationship.uselist or self._may_get_deleted_member(relationship, members):
+            self._to_filter[relationship] = members
+        elif not _follows_from_key(state, relationship, is_filtered):
+            self._to_set[relationship] = members
 
     def before_refresh(self, instance: object) -> set[str]:
         """Set the relationships that no refresh may load, not even that of a parent. Return their names."""
@@ -104,16 +107,34 @@ def _filtered_relationships(state: InstanceState[object]) -> set[object]:
     return filtered
 
 
+def _relationships_with_members(state: InstanceState[object], names: set[str]) -> list[_Relationship]:
+    named = (one for one in state.mapper.relationships if one.key in names)
+    return [one for one in named if one.lazy not in ("dynamic", "write_only")]
+
+
 def _tables_of_members(relationship: _Relationship) -> set[str]:
-    return {column.table.description.lower() for column in relationship.remote_side}
+    """The members may come from an alias or a subquery."""
+    parts = (part for column in relationship.remote_side for part in visitors.iterate(column.table))
+    return {part.name.lower() for part in parts if isinstance(part, TableClause)}
 
 
-def _follows_from_key(state: InstanceState[object], relationship: _Relationship) -> bool:
+def _refresh_finds_nothing(state: InstanceState[object], relationship: _Relationship, is_filtered: bool) -> bool:
+    if relationship.lazy in ("noload", None):
+        return True
+    return is_filtered and private.has_noload_option(state)
+
+
+def _follows_from_key(state: InstanceState[object], relationship: _Relationship, is_filtered: bool) -> bool:
     """A filter has no choice if the key is null, or if a many-to-one has found its only object."""
     if relationship.direction is RelationshipDirection.MANYTOONE and state.dict[relationship.key] is not None:
-        return True
+        return not is_filtered or _has_unique_target(relationship)
     names = (one.key for one in state.mapper.column_attrs if not relationship.local_columns.isdisjoint(one.columns))
     return any(name in state.dict and state.dict[name] is None for name in names)
+
+
+def _has_unique_target(relationship: _Relationship) -> bool:
+    columns = relationship.remote_side
+    return any(getattr(one, "unique", False) or columns.issuperset(one.table.primary_key) for one in columns)
 
 
 def _members(state: InstanceState[object], relationship: _Relationship) -> list[object]:
