@@ -7,7 +7,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psutil  # type: ignore[import-untyped, unused-ignore]
@@ -154,7 +154,7 @@ class Running:
             self.process.kill()
             self.process.wait()
         for child in self.seen:
-            if child.is_running():
+            with suppress(psutil.NoSuchProcess):
                 child.kill()
 
     def code(self) -> int:

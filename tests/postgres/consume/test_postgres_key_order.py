@@ -126,7 +126,7 @@ async def test_ordered_claims_read_each_row_once_beside_an_open_transaction(data
         await on.flush_statistics()
         reads = "select idx_tup_read from pg_stat_user_indexes where indexrelname = $1"
         for index in ("message_ready", "message_arrived"):
-            assert 1900 <= await on.sql.fetchval(reads, index) <= 8000, "from the beginning it would be 40,000"
+            assert 1900 <= await on.sql.fetchval(reads, index) <= 4000, "from the beginning it would be 40,000"
 
 
 @pytest.mark.parametrize("cause", ["old snapshot", "becomes fair", "ceases to be fair"])
