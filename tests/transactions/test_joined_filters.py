@@ -1,7 +1,7 @@
 """A relationship to one object keeps its filter in a session that outlives a failed attempt."""
 
 import pytest
-from sqlalchemy import ForeignKey, event, select, text
+from sqlalchemy import Column, ForeignKey, Integer, Table, event, select, text
 from sqlalchemy.orm import (
     DeclarativeBase,
     Load,
@@ -290,11 +290,15 @@ async def test_an_option_that_loads_nothing_else_keeps_the_members(site, maker, 
 
 
 @on("sqlite")
-async def test_a_filter_chooses_among_the_rows_of_a_key_that_is_not_unique(site, maker):
+@pytest.mark.parametrize("has_primary_key", [True, False])
+async def test_a_filter_chooses_among_the_rows_of_a_key_that_is_not_unique(site, maker, has_primary_key):
     class Base(DeclarativeBase): ...
 
     class Voucher(Base):
-        __table__ = Coupon.__table__.to_metadata(Base.metadata)
+        __table__ = Table(
+            "coupon", Base.metadata, Column("id", Integer, primary_key=has_primary_key), Column("customer_id", Integer)
+        )
+        __mapper_args__ = {"primary_key": [__table__.c.id]}
 
     class Owner(Base):
         __table__ = Customer.__table__.to_metadata(Base.metadata)
@@ -337,6 +341,34 @@ async def test_a_relationship_to_a_subquery_does_not_keep_an_undone_write(site, 
         __table__ = Customer.__table__.to_metadata(Base.metadata)
         voucher = relationship(unused, primaryjoin=__table__.c.id == unused.customer_id, uselist=False, viewonly=True)
 
+    site.sql("update coupon set uses = 1 where id = 1")
+    query = select(Owner).where(Owner.id == 1).options(selectinload(Owner.voucher))
+    assert await id_in_retry(site, maker, query, "voucher", sending("update coupon set uses = 1 - uses")) == 2
+
+
+@on("sqlite")
+async def test_a_relationship_through_links_does_not_keep_an_undone_write_to_its_target(site, maker):
+    class Base(DeclarativeBase): ...
+
+    class Voucher(Base):
+        __table__ = Coupon.__table__.to_metadata(Base.metadata)
+
+    link = Table(
+        "link", Base.metadata, Column("one", ForeignKey("customer.id")), Column("other", ForeignKey("coupon.id"))
+    )
+
+    class Owner(Base):
+        __table__ = Customer.__table__.to_metadata(Base.metadata)
+        voucher = relationship(
+            Voucher,
+            secondary=link,
+            primaryjoin=__table__.c.id == link.c.one,
+            secondaryjoin=(link.c.other == Voucher.id) & (Voucher.uses == 0),
+            uselist=False,
+            viewonly=True,
+        )
+
+    site.sql("create table link as select customer_id one, id other from coupon")
     site.sql("update coupon set uses = 1 where id = 1")
     query = select(Owner).where(Owner.id == 1).options(selectinload(Owner.voucher))
     assert await id_in_retry(site, maker, query, "voucher", sending("update coupon set uses = 1 - uses")) == 2

@@ -20,7 +20,7 @@ from sqlalchemy.sql import visitors
 
 from streamfw.brokerkit.private import sqlalchemy as private
 
-__all__ = ["IdentityKey", "KeptMembers", "note_filters"]
+__all__ = ["IdentityKey", "KeptMembers", "members_of", "needs_its_query", "note_filters"]
 
 IdentityKey = tuple[type, tuple[object, ...], object]
 _Relationship = RelationshipProperty[object]
@@ -53,7 +53,7 @@ class KeptMembers:
                 self._keep(state, relationship, is_filtered)
 
     def _keep(self, state: InstanceState[object], relationship: _Relationship, is_filtered: bool) -> None:
-        members = _members(state, relationship)
+        members = members_of(state, relationship)
         if _refresh_finds_nothing(state, relationship, is_filtered):
             self._to_set[relationship] = members
         elif relationship.uselist or self._may_get_deleted_member(relationship, members):
@@ -72,7 +72,7 @@ class KeptMembers:
         for relationship, before in self._to_filter.items():
             if relationship.key not in vars(instance):
                 continue
-            stored = _members(instance_state(instance), relationship)
+            stored = members_of(instance_state(instance), relationship)
             remaining = self._remaining(stored, before)
             has_taken_another_row = not relationship.uselist and before and stored and not remaining
             if has_taken_another_row:
@@ -100,6 +100,11 @@ class KeptMembers:
         return [present[key] for key in keys if key in present]
 
 
+def needs_its_query(state: InstanceState[object], relationship: _Relationship) -> bool:
+    """Return whether a refresh is known to find other members than the query that has loaded the relationship."""
+    return relationship.lazy in ("noload", None) or relationship in _filtered_relationships(state)
+
+
 def _filtered_relationships(state: InstanceState[object]) -> set[object]:
     filtered = private.filtered_by_options(state)
     if state.session is not None:
@@ -113,9 +118,11 @@ def _relationships_with_members(state: InstanceState[object], names: set[str]) -
 
 
 def _tables_of_members(relationship: _Relationship) -> set[str]:
-    """The members may come from an alias or a subquery."""
-    parts = (part for column in relationship.remote_side for part in visitors.iterate(column.table))
-    return {part.name.lower() for part in parts if isinstance(part, TableClause)}
+    """The members may come from an alias, a subquery or a join, and through a table of links."""
+    sources = [relationship.entity.selectable, *(column.table for column in relationship.remote_side)]
+    parts = (part for source in sources for part in visitors.iterate(source))
+    tables = (getattr(part, "table", part) for part in parts)  # a subquery that is text has only columns
+    return {one.name.lower() for one in tables if isinstance(one, TableClause)}
 
 
 def _refresh_finds_nothing(state: InstanceState[object], relationship: _Relationship, is_filtered: bool) -> bool:
@@ -134,10 +141,12 @@ def _follows_from_key(state: InstanceState[object], relationship: _Relationship,
 
 def _has_unique_target(relationship: _Relationship) -> bool:
     columns = relationship.remote_side
-    return any(getattr(one, "unique", False) or columns.issuperset(one.table.primary_key) for one in columns)
+    primary_keys = (set(one.table.primary_key) for one in columns)
+    return any(getattr(one, "unique", False) for one in columns) or any(key and key <= columns for key in primary_keys)
 
 
-def _members(state: InstanceState[object], relationship: _Relationship) -> list[object]:
+def members_of(state: InstanceState[object], relationship: _Relationship) -> list[object]:
+    """Return the objects in a loaded relationship."""
     value = state.dict[relationship.key]
     if relationship.uselist:
         return [*collection_adapter(value)]

@@ -3,6 +3,7 @@
 The session believes in its commits, so the retry would trust objects that the database does not have. Inserted objects
 are expunged, and written attributes are restored or expired. What the attempt has read may show an undone write. It is
 loaded again when a later call first uses the session, because async code and detached objects cannot bear an expiry.
+`stand_ins` keeps that reload from hiding the retry's own writes.
 
 A blocking session is not thread-safe, and its thread may serve another message by now. So the rollback only marks it.
 A later call undoes its flushes: at its start if it runs in that thread, or else at its first use of the session.
@@ -23,6 +24,7 @@ from sqlalchemy.orm.attributes import flag_modified, instance_state, set_committ
 from streamfw.brokerkit.private import sqlalchemy as private
 
 from .filters import IdentityKey, KeptMembers
+from .stand_ins import SeenValues, names_with_stand_ins, unload_changed
 
 __all__ = ["SessionUse", "correct_if_stale", "correct_in_this_thread", "mark_stale", "moment"]
 
@@ -169,7 +171,7 @@ def correct_if_stale(session: Session, call_began: int) -> None:
         use.undo(session, discards_changes=False)
 
     instances = {instance_state(one): one for one in session.identity_map.values()}
-    untouched = {state: _untouched(state, uses) for state in instances}
+    untouched = {state: _untouched(state, uses) | names_with_stand_ins(state) for state in instances}
     if session.expire_on_commit:  # its program expects expired objects
         _expire_doubtful(session, untouched)
     else:
@@ -187,11 +189,13 @@ def _reload(
     changed_tables = {name for use in uses for name in use.changed_tables}
     deleted_keys = {key for use in uses for key in use.deleted_keys}
     kept = {}
+    seen = {}
     loaded = {}
     for state in instances:
         written = {name for use in uses for name in use.written.get(state, ())}
         only_read = state.unmodified.intersection(state.dict) - written - untouched[state]
         kept[state] = KeptMembers(state, only_read, changed_tables, deleted_keys)
+        seen[state] = SeenValues(state, only_read)
         if not state.expired:
             never_loaded = state.unloaded - written
             loaded[state] = state.unmodified - never_loaded - untouched[state]
@@ -207,6 +211,7 @@ def _reload(
             kept[state].after_refresh(session, instance, gone)
         elif state.persistent:
             _expire_unchanged(session, state, set())  # so that `get` looks for its row
+    unload_changed(session, {state: names for state, names in loaded.items() if state not in gone}, seen)
 
 
 def _refresh(session: Session, instance: object, names: set[str]) -> bool:

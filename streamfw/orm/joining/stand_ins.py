@@ -1,0 +1,124 @@
+"""Lets a retry load again the attributes that have shown an undone write.
+
+`stale` reloads an object before the retry has repeated its writes, and a query never overwrites a loaded attribute. So
+the retry would miss its own write. Such an attribute is therefore unloaded again, and the next query, ``get`` or lazy
+load fills it. Its reloaded value is a *stand-in* for code that cannot load it: async code, and a detached object.
+
+The relationships that lead to such an attribute are unloaded too, because a query does not descend into a loaded one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from typing import NamedTuple
+
+from sqlalchemy.exc import InvalidRequestError
+from sqlalchemy.orm import InstanceState, LoaderCallableStatus, PassiveFlag, Session
+from sqlalchemy.orm.attributes import instance_state
+
+from streamfw.brokerkit.private import sqlalchemy as private
+
+from .filters import members_of, needs_its_query
+
+__all__ = ["SeenValues", "names_with_stand_ins", "unload_changed"]
+
+_State = InstanceState[object]
+
+
+class SeenValues:
+    """What a failed attempt has seen of one object. A written attribute has no such value, and counts as changed."""
+
+    def __init__(self, state: _State, only_read: set[str]) -> None:
+        self._state = state
+        self._values = {name: _value(state, name) for name in _mapped(state, only_read)}
+
+    def has_changed(self, name: str) -> bool:
+        """Return whether the object has another value now."""
+        if name not in self._values:
+            return True
+        seen = self._values[name]
+        stored = _value(self._state, name)
+        column = self._state.mapper.column_attrs.get(name)
+        if column is not None:
+            return column.columns[0].type.compare_values(seen, stored) is not True
+        return _identities(seen) != _identities(stored)
+
+
+class _StandIn(NamedTuple):
+    """The loader of one attribute of one object. It is pickled with that object."""
+
+    name: str
+    value: object
+    may_refresh: bool
+
+    def __call__(self, state: _State, passive: PassiveFlag) -> object:
+        session = state.session
+        if session is not None and self.may_refresh and passive & PassiveFlag.SQL_OK and _may_block():
+            private.remove_loader(state, self.name)
+            with suppress(InvalidRequestError):  # its row is gone
+                session.refresh(state.object, [self.name])
+                return LoaderCallableStatus.ATTR_WAS_SET
+        return self.value
+
+
+def unload_changed(session: Session, reloaded: Mapping[_State, set[str]], seen: Mapping[_State, SeenValues]) -> None:
+    """Give stand-ins to those of the `reloaded` attributes whose values the rollback has changed."""
+    present = {state: _mapped(state, names) for state, names in reloaded.items()}
+    changed = {state: set(filter(seen[state].has_changed, names)) for state, names in present.items()}
+    _add_leading_relationships(changed, present)
+    stand_ins = [(state, _stand_in(state, name)) for state, names in changed.items() for name in names]
+    for state, stand_in in stand_ins:
+        private.unload(session, state, stand_in.name, stand_in)
+    if stand_ins:
+        private.let_get_query(session, names_with_stand_ins)
+
+
+def names_with_stand_ins(state: _State) -> set[str]:
+    """Return the attributes that nothing has loaded since `unload_changed`."""
+    return {name for name, loader in private.loaders(state).items() if isinstance(loader, _StandIn)} - state.dict.keys()
+
+
+def _add_leading_relationships(changed: dict[_State, set[str]], present: Mapping[_State, set[str]]) -> None:
+    owners: dict[_State, list[tuple[_State, str]]] = {}
+    for state, names in present.items():
+        for name in names.intersection(state.mapper.relationships.keys()):
+            for member in members_of(state, state.mapper.relationships[name]):
+                owners.setdefault(instance_state(member), []).append((state, name))
+    reached = [state for state, names in changed.items() if names]
+    while reached:
+        for owner, name in owners.pop(reached.pop(), ()):
+            changed[owner].add(name)
+            reached.append(owner)
+
+
+def _stand_in(state: _State, name: str) -> _StandIn:
+    relationship = state.mapper.relationships.get(name)
+    may_refresh = relationship is None or not needs_its_query(state, relationship)
+    return _StandIn(name, _value(state, name), may_refresh)
+
+
+def _mapped(state: _State, names: Collection[str]) -> set[str]:
+    """Return those of `names` that are loaded columns, or loaded relationships that hold their members."""
+    relationships = (one.key for one in state.mapper.relationships if one.lazy not in ("dynamic", "write_only"))
+    return {*state.mapper.column_attrs.keys(), *relationships}.intersection(names, state.dict)
+
+
+def _value(state: _State, name: str) -> object:
+    relationship = state.mapper.relationships.get(name)
+    if relationship is not None and relationship.uselist:
+        return members_of(state, relationship)
+    return state.dict[name]
+
+
+def _identities(value: object) -> list[int]:
+    return list(map(id, value)) if isinstance(value, list) else [id(value)]
+
+
+def _may_block() -> bool:
+    """In an event loop, only the greenlet of an async session can wait for the database."""
+    if asyncio._get_running_loop() is None:
+        return True
+    return "greenlet" in sys.modules and sys.modules["greenlet"].getcurrent().parent is not None

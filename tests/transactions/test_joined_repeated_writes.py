@@ -1,0 +1,200 @@
+"""A retry that repeats a write reads its result, although the failed attempt has left its objects in the session."""
+
+import asyncio
+import gc
+import pickle
+import weakref
+
+import pytest
+from sqlalchemy import ForeignKey, event, insert, select, text
+from sqlalchemy.orm import (
+    DeclarativeBase,
+    Mapped,
+    contains_eager,
+    joinedload,
+    mapped_column,
+    relationship,
+    selectinload,
+)
+
+from streamfw import Message, Retry
+
+from .layered import maker_of
+from .test_joined_sessions import maker, on, sales  # noqa: F401
+
+# ruff: noqa: F811
+
+pytestmark = on("sqlite")
+
+
+class Base(DeclarativeBase): ...
+
+
+class Cart(Base):
+    __tablename__ = "cart"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    total: Mapped[int]
+    lines: Mapped[list["Line"]] = relationship(back_populates="cart", order_by="Line.id")
+
+
+class Line(Base):
+    __tablename__ = "line"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    cart_id: Mapped[int] = mapped_column(ForeignKey("cart.id"))
+    amount: Mapped[int]
+    cart: Mapped[Cart] = relationship(back_populates="lines")
+
+
+@pytest.fixture(autouse=True)
+def tables(site):
+    site.sql("create table cart as select 1 id, 0 total")
+    site.sql("create table line as select 1 id, 1 cart_id, 1 amount union select 2, 1, 2")
+
+
+def sending(sql):
+    return lambda session: session.execute(text(sql))
+
+
+def asking(query):
+    return lambda session: session.scalars(query).unique().one()
+
+
+def contents(cart):
+    return cart.total, [line.amount for line in cart.lines]
+
+
+RAISE_TOTAL = sending("update cart set total = total + 5")
+WRITES = {
+    "a column": (RAISE_TOTAL, (5, [1, 2])),
+    "a member's column": (sending("update line set amount = amount + 5"), (0, [6, 7])),
+    "an insert": (lambda session: session.execute(insert(Line).values(id=3, cart_id=1, amount=3)), (0, [1, 2, 3])),
+    "an added object": (lambda session: session.add(Line(id=3, cart_id=1, amount=3)), (0, [1, 2, 3])),
+    "a delete": (sending("delete from line where id = 1"), (0, [2])),
+}
+READS = {
+    "selectinload": asking(select(Cart).options(selectinload(Cart.lines))),
+    "joinedload": asking(select(Cart).options(joinedload(Cart.lines))),
+    "contains_eager": asking(select(Cart).join(Cart.lines).order_by(Line.id).options(contains_eager(Cart.lines))),
+    "get": lambda session: session.get(Cart, 1, options=[selectinload(Cart.lines)]),
+}
+
+
+async def in_both_attempts(site, blocking, work, then=lambda found: found, **options):
+    """Return what `then` makes of each attempt's result. In async code, `then` cannot load anything."""
+    kept = []
+    seen = []
+
+    def attempt(session):
+        kept.append(work(session))
+        session.commit()
+
+    async def handler(n: int):
+        if blocking:
+            await asyncio.to_thread(attempt, session)
+        else:
+            await session.run_sync(attempt)
+        seen.append(then(kept[-1]))
+
+    async with maker_of(site, blocking=blocking) as maker:
+        session = maker(expire_on_commit=False)
+        await sales(site, maker, handler, **options)
+    return seen
+
+
+@pytest.mark.parametrize("blocking", [False, True], ids=["async", "blocking"])
+@pytest.mark.parametrize("read", READS)
+@pytest.mark.parametrize("write", WRITES)
+async def test_a_query_shows_the_repeated_write(site, write, read, blocking):
+    def work(session):
+        session.execute(select(1))
+        change(session)
+        return READS[read](session)
+
+    change, expected = WRITES[write]
+    assert await in_both_attempts(site, blocking, work, contents) == [expected] * 2
+
+
+@pytest.mark.parametrize("blocking", [False, True], ids=["async", "blocking"])
+@pytest.mark.parametrize("write", WRITES)
+async def test_a_lazy_load_shows_the_repeated_write(site, write, blocking):
+    def work(session):
+        cart = session.get(Cart, 1)
+        change(session)
+        return cart, [line.amount for line in cart.lines]
+
+    change, (_, amounts) = WRITES[write]
+    assert await in_both_attempts(site, blocking, work, lambda found: found[1]) == [amounts] * 2
+
+
+async def test_a_change_of_the_object_builds_on_the_repeated_write(site):
+    def work(session):
+        RAISE_TOTAL(session)
+        cart = session.get(Cart, 1)
+        cart.total += 1
+        return cart
+
+    await in_both_attempts(site, False, work)
+    assert site.sql("select total from cart") == [(6,)]
+
+
+async def test_an_object_that_is_read_before_the_write_does_not_show_it(site):
+    def work(session):
+        cart = READS["get"](session)
+        RAISE_TOTAL(session)
+        return READS["get"](session) and cart
+
+    assert await in_both_attempts(site, False, work, contents) == [(0, [1, 2])] * 2
+
+
+async def test_a_further_failure_comes_before_the_query(site, maker):
+    async def handler(n: int, message: Message):
+        await session.run_sync(RAISE_TOTAL)
+        await session.commit()
+        if message.attempt == 2:
+            raise Retry(after=0)
+        kept.append(await session.run_sync(READS["get"]))
+        totals.append(kept[-1].total)
+        await session.commit()
+
+    kept = []
+    totals = []
+    async with maker(expire_on_commit=False) as session:
+        await sales(site, maker, handler, attempts=3)
+    assert totals == [5, 5]
+
+
+@pytest.mark.parametrize("way", ["attached", "detached", "pickled"])
+@pytest.mark.parametrize("write", WRITES)
+async def test_a_kept_object_shows_the_stored_values_without_a_query(site, maker, write, way):
+    async def handler(n: int):
+        await session.execute(select(1))
+        if not kept:
+            await session.run_sync(WRITES[write][0])
+            kept.append(await session.run_sync(READS["get"]))
+        await session.commit()
+
+    kept = []
+    async with maker(expire_on_commit=False) as session:
+        await sales(site, maker, handler)
+        if way == "detached":
+            session.expunge_all()
+        cart = pickle.loads(pickle.dumps(kept[0])) if way == "pickled" else kept[0]
+        assert contents(cart) == (0, [1, 2])
+
+
+async def test_an_object_is_an_ordinary_one_after_the_query(site, maker):
+    async def handler(n: int):
+        await session.run_sync(WRITES["an insert"][0])
+        kept[:] = [await session.run_sync(READS["get"])]
+        assert all(line.cart is kept[0] for line in kept[0].lines)
+        await session.commit()
+
+    kept = []
+    sent = []
+    async with maker(expire_on_commit=False) as session:
+        await sales(site, maker, handler)
+        event.listen(session.sync_session, "do_orm_execute", sent.append)
+        assert (await session.get(Cart, 1), sent) == (kept[0], [])
+        cart = weakref.ref(kept.pop())
+        gc.collect()
+        assert cart() is None
