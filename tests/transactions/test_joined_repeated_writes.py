@@ -163,6 +163,28 @@ async def test_a_further_failure_comes_before_the_query(site, maker):
     assert totals == [5, 5]
 
 
+@pytest.mark.parametrize("commits_first", [False, True])
+async def test_a_repeated_write_is_undone_again(site, maker, commits_first):
+    async def handler(n: int, message: Message):
+        if commits_first:  # before any query, so the session has not been corrected yet
+            session.add(Cart(id=2, total=0))
+            await session.commit()
+        if message.attempt < 3:
+            await session.run_sync(RAISE_TOTAL)
+            await session.run_sync(WRITES["an insert"][0])
+        kept.append(await session.run_sync(READS["get"]))
+        seen.append(contents(kept[-1]))
+        await session.commit()
+        if message.attempt == 2:
+            raise Retry(after=0)
+
+    kept = []
+    seen = []
+    async with maker(expire_on_commit=False) as session:
+        await sales(site, maker, handler, attempts=3)
+    assert seen == [(5, [1, 2, 3]), (5, [1, 2, 3]), (0, [1, 2])]
+
+
 @pytest.mark.parametrize("way", ["attached", "detached", "pickled"])
 @pytest.mark.parametrize("write", WRITES)
 async def test_a_kept_object_shows_the_stored_values_without_a_query(site, maker, write, way):

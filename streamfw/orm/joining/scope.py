@@ -160,6 +160,12 @@ class Scope:
             uses[-1].note_begin(session)
         return uses[-1]
 
+    def correct(self, session: Session) -> None:
+        """Correct a session that has outlived a failed attempt."""
+        undone = correct_if_stale(session, self.began)
+        for use in self._sessions.get(session, ()):
+            use.forget_before(undone)
+
     def _mark_sessions_stale(self, since: int = -1) -> None:
         for reference in self._sessions.keyrefs():  # a copy, because a thread may still add one
             session = reference()
@@ -329,7 +335,7 @@ class Scope:
 
 def _before_use_of_stale(session: Session) -> None:
     if (scope := current_scope()) is not None:
-        correct_if_stale(session, scope.began)
+        scope.correct(session)
     elif not session.in_transaction():
         correct_if_stale(session, moment())
 

@@ -60,6 +60,13 @@ class SessionUse:
             states = (one for one in session.identity_map.all_states() if one.key not in self.committed_keys)
             self.before = {state: state.dict | state.committed_state for state in states}
 
+    def forget_before(self, undone: _Names) -> None:
+        """Forget the noted values that an earlier failure has left. The call may write the same ones again."""
+        for state in undone.keys() & self.before.keys():
+            self.before[state] = {
+                name: value for name, value in self.before[state].items() if name not in undone[state]
+            }
+
     def untouched(self, state: InstanceState[object]) -> set[str]:
         """Return the attributes that the call has neither loaded nor written."""
         before = self.before.get(state, {})
@@ -159,12 +166,15 @@ def correct_in_this_thread() -> None:
             correct_if_stale(session, moment())
 
 
-def correct_if_stale(session: Session, call_began: int) -> None:
-    """Correct the objects, unless the call has begun before the rollback, and so may be working with them."""
+def correct_if_stale(session: Session, call_began: int) -> _Names:
+    """Correct the objects, unless the call has begun before the rollback, and so may be working with them.
+
+    Return the attributes that have shown an undone write.
+    """
     with _lock:
         uses = _undone.get(session)
         if uses is None or call_began < uses[0].undone_at:
-            return
+            return {}
         del _undone[session]
         private.stop_intercepting(session)
     for use in uses:
@@ -174,8 +184,8 @@ def correct_if_stale(session: Session, call_began: int) -> None:
     untouched = {state: _untouched(state, uses) | names_with_stand_ins(state) for state in instances}
     if session.expire_on_commit:  # its program expects expired objects
         _expire_doubtful(session, untouched)
-    else:
-        _reload(session, instances, untouched, uses)
+        return {}
+    return _reload(session, instances, untouched, uses)
 
 
 def _expire_doubtful(session: Session, untouched: _Names) -> None:
@@ -185,7 +195,7 @@ def _expire_doubtful(session: Session, untouched: _Names) -> None:
 
 def _reload(
     session: Session, instances: dict[InstanceState[object], object], untouched: _Names, uses: list[SessionUse]
-) -> None:
+) -> _Names:
     changed_tables = {name for use in uses for name in use.changed_tables}
     deleted_keys = {key for use in uses for key in use.deleted_keys}
     kept = {}
@@ -212,6 +222,7 @@ def _reload(
         elif state.persistent:
             _expire_unchanged(session, state, set())  # so that `get` looks for its row
     unload_changed(session, {state: names for state, names in loaded.items() if state not in gone}, seen)
+    return {state: values.names - state.dict.keys() for state, values in seen.items()}
 
 
 def _refresh(session: Session, instance: object, names: set[str]) -> bool:

@@ -13,7 +13,7 @@ import asyncio
 import sys
 from collections.abc import Collection, Mapping
 from contextlib import suppress
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import InstanceState, LoaderCallableStatus, PassiveFlag, Session
@@ -33,6 +33,7 @@ class SeenValues:
 
     def __init__(self, state: _State, only_read: set[str]) -> None:
         self._state = state
+        self.names = only_read
         self._values = {name: _value(state, name) for name in _mapped(state, only_read)}
 
     def has_changed(self, name: str) -> bool:
@@ -47,7 +48,8 @@ class SeenValues:
         return _identities(seen) != _identities(stored)
 
 
-class _StandIn(NamedTuple):
+@dataclass(frozen=True)
+class _StandIn:
     """The loader of one attribute of one object. It is pickled with that object."""
 
     name: str
