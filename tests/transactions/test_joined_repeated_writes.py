@@ -6,7 +6,7 @@ import pickle
 import weakref
 
 import pytest
-from sqlalchemy import ForeignKey, event, insert, select, text
+from sqlalchemy import ForeignKey, event, insert, inspect, select, text, update
 from sqlalchemy.orm import (
     DeclarativeBase,
     Mapped,
@@ -144,6 +144,97 @@ async def test_an_object_that_is_read_before_the_write_does_not_show_it(site):
         return READS["get"](session) and cart
 
     assert await in_both_attempts(site, False, work, contents) == [(0, [1, 2])] * 2
+
+
+async def test_the_condition_of_a_bulk_update_does_not_hide_the_write(site):
+    def work(session):
+        RAISE_TOTAL(session)
+        session.execute(update(Cart).where(Cart.total > 100).values(total=0))
+        return READS["selectinload"](session)
+
+    assert await in_both_attempts(site, False, work, contents) == [(5, [1, 2])] * 2
+
+
+async def test_a_bulk_update_before_the_query_does_not_hide_the_write_from_a_third_attempt(site, maker):
+    async def handler(n: int, message: Message):
+        await session.execute(update(Cart).values(total=Cart.total + 1))
+        await session.run_sync(RAISE_TOTAL)
+        kept.append(await session.scalar(select(Cart)))
+        totals.append(kept[-1].total)
+        await session.commit()
+        if message.attempt == 2:
+            raise Retry(after=0)
+
+    kept = []
+    totals = []
+    async with maker(expire_on_commit=False) as session:
+        await sales(site, maker, handler, attempts=3)
+    assert totals == [6, 6, 6]
+
+
+async def test_a_backref_does_not_hide_the_write(site):
+    def work(session):
+        WRITES["an insert"][0](session)
+        session.add(Line(id=4, amount=4, cart=session.get(Cart, 1)))
+        return READS["selectinload"](session)
+
+    assert await in_both_attempts(site, False, work, contents) == [(0, [1, 2, 3, 4])] * 2
+
+
+async def test_a_second_get_does_not_flush(site):
+    def work(session):
+        WRITES["an insert"][0](session)
+        cart = session.get(Cart, 1)
+        line = Line(id=4, cart_id=1, amount=4)
+        session.add(line)
+        session.get(Cart, 1)
+        return line in session.new, len(cart.lines), cart
+
+    assert await in_both_attempts(site, False, work, lambda found: found[:2]) == [(True, 4)] * 2
+
+
+async def test_a_merge_knows_the_value_that_it_replaces(site):
+    def work(session):
+        cart = session.merge(Cart(id=1, total=7))
+        return cart, inspect(cart).attrs.total.history.deleted
+
+    assert await in_both_attempts(site, False, work, lambda found: found[1]) == [[0]] * 2
+
+
+@pytest.mark.parametrize("is_loaded_before", [True, False])
+async def test_a_bulk_update_reaches_a_kept_object(site, maker, is_loaded_before):
+    async def handler(n: int, message: Message):
+        if not kept:
+            kept.append(await session.get(Cart, 1))
+        await session.execute(update(Cart).values(total=7))
+        totals.append(kept[0].total)
+        await session.commit()
+        if message.attempt == 2:
+            raise Retry(after=0)
+
+    totals = []
+    async with maker(expire_on_commit=False) as session:
+        kept = [await session.get(Cart, 1)] if is_loaded_before else []
+        await session.commit()
+        await sales(site, maker, handler, attempts=3)
+    assert totals == [7, 7, 7]
+
+
+async def test_a_collection_from_before_the_message_stays_loaded(site, maker):
+    async def handler(n: int, message: Message):
+        await session.execute(select(1))
+        is_loaded.append("lines" in vars(cart))
+        cart.lines.append(Line(id=3, amount=3))
+        await session.commit()
+        if message.attempt == 2:
+            raise Retry(after=0)
+
+    is_loaded = []
+    async with maker(expire_on_commit=False) as session:
+        cart = await session.run_sync(READS["get"])
+        await session.commit()
+        await sales(site, maker, handler, attempts=3)
+    assert is_loaded == [True] * 3
 
 
 async def test_a_further_failure_comes_before_the_query(site, maker):

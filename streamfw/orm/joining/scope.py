@@ -162,9 +162,7 @@ class Scope:
 
     def correct(self, session: Session) -> None:
         """Correct a session that has outlived a failed attempt."""
-        undone = correct_if_stale(session, self.began)
-        for use in self._sessions.get(session, ()):
-            use.forget_before(undone)
+        correct_if_stale(session, self.began, self._sessions.setdefault(session, []))
 
     def _mark_sessions_stale(self, since: int = -1) -> None:
         for reference in self._sessions.keyrefs():  # a copy, because a thread may still add one

@@ -12,7 +12,7 @@ A later call undoes its flushes: at its start if it runs in that thread, or else
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Collection, Hashable, Iterable
 from itertools import count
 from typing import Final
 from weakref import WeakKeyDictionary, WeakSet
@@ -49,6 +49,8 @@ class SessionUse:
         self.inserted: WeakSet[InstanceState[object]] = WeakSet()
         self.updated: WeakSet[InstanceState[object]] = WeakSet()
         self.written: WeakKeyDictionary[InstanceState[object], set[str]] = WeakKeyDictionary()
+        self.overwritten: WeakKeyDictionary[InstanceState[object], dict[str, object]] = WeakKeyDictionary()
+        self.set_in_bulk: WeakKeyDictionary[InstanceState[object], set[str]] = WeakKeyDictionary()
         self.deleted_keys: set[IdentityKey] = set()
         self.undone_at = 0
         self.began = moment()
@@ -60,12 +62,14 @@ class SessionUse:
             states = (one for one in session.identity_map.all_states() if one.key not in self.committed_keys)
             self.before = {state: state.dict | state.committed_state for state in states}
 
-    def forget_before(self, undone: _Names) -> None:
-        """Forget the noted values that an earlier failure has left. The call may write the same ones again."""
-        for state in undone.keys() & self.before.keys():
-            self.before[state] = {
-                name: value for name, value in self.before[state].items() if name not in undone[state]
-            }
+    def note_correction(self, failed: SessionUse, undone: _Names) -> None:
+        """Correct the noted values, which may date from before or during the correction of the session.
+
+        `undone`: the attributes that have shown an undone write. The call may write the same values again.
+        """
+        for state, names in undone.items():
+            own = {name: value for name, value in self.before.get(state, {}).items() if name not in names}
+            self.before[state] = failed.before.get(state, {}) | own
 
     def untouched(self, state: InstanceState[object]) -> set[str]:
         """Return the attributes that the call has neither loaded nor written."""
@@ -82,13 +86,15 @@ class SessionUse:
         for state in map(instance_state, session.dirty):
             names = self.written.setdefault(state, set())
             names.update(_changed(state))
+            self.overwritten[state] = _overwritten_columns(state) | self.overwritten.get(state, {})
             for name, column in state.mapper.columns.items():
                 if column is state.mapper.version_id_col or getattr(column, "onupdate", None) is not None:
                     names.add(name)
 
-    def note_bulk_update(self, state: InstanceState[object], names: Iterable[str]) -> None:
+    def note_bulk_update(self, state: InstanceState[object], names: Collection[str]) -> None:
         """Note the attributes that an ``update()`` statement has set on a loaded object."""
         self.written.setdefault(state, set()).update(names)
+        self.set_in_bulk.setdefault(state, set()).update(state.dict.keys() & names)
         self.updated.add(state)
         self.committed_keys.add(state.key)
 
@@ -135,6 +141,11 @@ def _can_restore(value: object) -> bool:
     return isinstance(value, Hashable) and not isinstance(value, LoaderCallableStatus)
 
 
+def _overwritten_columns(state: InstanceState[object]) -> dict[str, object]:
+    columns = state.mapper.column_attrs
+    return {name: value for name, value in state.committed_state.items() if name in columns and _can_restore(value)}
+
+
 _undone: Final[WeakKeyDictionary[Session, list[SessionUse]]] = WeakKeyDictionary()
 _lock: Final = threading.Lock()
 
@@ -166,15 +177,15 @@ def correct_in_this_thread() -> None:
             correct_if_stale(session, moment())
 
 
-def correct_if_stale(session: Session, call_began: int) -> _Names:
+def correct_if_stale(session: Session, call_began: int, running: Iterable[SessionUse] = ()) -> None:
     """Correct the objects, unless the call has begun before the rollback, and so may be working with them.
 
-    Return the attributes that have shown an undone write.
+    `running` has the call's own uses of the session. The correction may add one.
     """
     with _lock:
         uses = _undone.get(session)
         if uses is None or call_began < uses[0].undone_at:
-            return {}
+            return
         del _undone[session]
         private.stop_intercepting(session)
     for use in uses:
@@ -184,8 +195,11 @@ def correct_if_stale(session: Session, call_began: int) -> _Names:
     untouched = {state: _untouched(state, uses) | names_with_stand_ins(state) for state in instances}
     if session.expire_on_commit:  # its program expects expired objects
         _expire_doubtful(session, untouched)
-        return {}
-    return _reload(session, instances, untouched, uses)
+        return
+    undone = _reload(session, instances, untouched, uses)
+    first_failed = min(uses, key=lambda use: use.began)
+    for use in running:
+        use.note_correction(first_failed, undone)
 
 
 def _expire_doubtful(session: Session, untouched: _Names) -> None:
@@ -196,6 +210,7 @@ def _expire_doubtful(session: Session, untouched: _Names) -> None:
 def _reload(
     session: Session, instances: dict[InstanceState[object], object], untouched: _Names, uses: list[SessionUse]
 ) -> _Names:
+    """Return, for each object, the attributes that have shown an undone write."""
     changed_tables = {name for use in uses for name in use.changed_tables}
     deleted_keys = {key for use in uses for key in use.deleted_keys}
     kept = {}
@@ -205,7 +220,8 @@ def _reload(
         written = {name for use in uses for name in use.written.get(state, ())}
         only_read = state.unmodified.intersection(state.dict) - written - untouched[state]
         kept[state] = KeptMembers(state, only_read, changed_tables, deleted_keys)
-        seen[state] = SeenValues(state, only_read)
+        overwritten = {name: value for use in uses for name, value in use.overwritten.get(state, {}).items()}
+        seen[state] = SeenValues(state, only_read, overwritten)
         if not state.expired:
             never_loaded = state.unloaded - written
             loaded[state] = state.unmodified - never_loaded - untouched[state]
@@ -221,8 +237,9 @@ def _reload(
             kept[state].after_refresh(session, instance, gone)
         elif state.persistent:
             _expire_unchanged(session, state, set())  # so that `get` looks for its row
-    unload_changed(session, {state: names for state, names in loaded.items() if state not in gone}, seen)
-    return {state: values.names - state.dict.keys() for state, values in seen.items()}
+    may_unload = {state: names - _stays_loaded(state, uses) for state, names in loaded.items() if state not in gone}
+    unload_changed(session, may_unload, seen)
+    return {state: values.only_read - state.dict.keys() for state, values in seen.items()}
 
 
 def _refresh(session: Session, instance: object, names: set[str]) -> bool:
@@ -240,6 +257,12 @@ def _refresh(session: Session, instance: object, names: set[str]) -> bool:
 def _changed(state: InstanceState[object]) -> set[str]:
     loadable = {*state.dict, *state.mapper.column_attrs.keys()}  # a write-only relationship is in neither
     return loadable.intersection(state.mapper.attrs.keys()) - state.unmodified
+
+
+def _stays_loaded(state: InstanceState[object], uses: list[SessionUse]) -> set[str]:
+    """The retry would not load what was loaded before the failure, and an ``update()`` sets only loaded attributes."""
+    loaded_before = {name for use in uses for name in use.before.get(state, ())}
+    return loaded_before.union(*(use.set_in_bulk.get(state, ()) for use in uses))
 
 
 def _untouched(state: InstanceState[object], uses: list[SessionUse]) -> set[str]:

@@ -12,8 +12,9 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Collection, Mapping
-from contextlib import suppress
+from contextlib import nullcontext
 from dataclasses import dataclass
+from weakref import WeakSet
 
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import InstanceState, LoaderCallableStatus, PassiveFlag, Session
@@ -29,12 +30,15 @@ _State = InstanceState[object]
 
 
 class SeenValues:
-    """What a failed attempt has seen of one object. A written attribute has no such value, and counts as changed."""
+    """What a failed attempt has seen of one object: what it has only read, and the columns before it wrote them.
 
-    def __init__(self, state: _State, only_read: set[str]) -> None:
+    Any other attribute counts as changed.
+    """
+
+    def __init__(self, state: _State, only_read: set[str], overwritten: dict[str, object]) -> None:
         self._state = state
-        self.names = only_read
-        self._values = {name: _value(state, name) for name in _mapped(state, only_read)}
+        self.only_read = only_read
+        self._values = overwritten | {name: _value(state, name) for name in _mapped(state, only_read)}
 
     def has_changed(self, name: str) -> bool:
         """Return whether the object has another value now."""
@@ -57,12 +61,24 @@ class _StandIn:
     may_refresh: bool
 
     def __call__(self, state: _State, passive: PassiveFlag) -> object:
-        session = state.session
-        if session is not None and self.may_refresh and passive & PassiveFlag.SQL_OK and _may_block():
-            private.remove_loader(state, self.name)
-            with suppress(InvalidRequestError):  # its row is gone
-                session.refresh(state.object, [self.name])
-                return LoaderCallableStatus.ATTR_WAS_SET
+        if not passive & PassiveFlag.SQL_OK:  # a backref, or the condition of an `update()`
+            return self._peek(state)
+        if state.session is None or not self.may_refresh or not _may_block():
+            return self.value
+        private.remove_loader(state, self.name)
+        is_column = self.name in state.mapper.column_attrs
+        try:
+            with state.session.no_autoflush if is_column else nullcontext():
+                state.session.refresh(state.object, [self.name])
+        except InvalidRequestError:  # its row is gone
+            return self.value
+        return LoaderCallableStatus.ATTR_WAS_SET
+
+    def _peek(self, state: _State) -> object:
+        """A returned value counts as loaded. Only a relationship to one object must tell, because it is being set."""
+        relationship = state.mapper.relationships.get(self.name)
+        if relationship is None or relationship.uselist:
+            return LoaderCallableStatus.PASSIVE_NO_RESULT
         return self.value
 
 
@@ -75,7 +91,20 @@ def unload_changed(session: Session, reloaded: Mapping[_State, set[str]], seen: 
     for state, stand_in in stand_ins:
         private.unload(session, state, stand_in.name, stand_in)
     if stand_ins:
-        private.let_get_query(session, names_with_stand_ins)
+        _let_first_get_query(session)
+
+
+def _let_first_get_query(session: Session) -> None:
+    """The failed attempt has found the object in the identity map from its second ``get`` on, without an autoflush."""
+    asked: WeakSet[_State] = WeakSet()
+
+    def needs_query(state: _State) -> bool:
+        if state in asked or not names_with_stand_ins(state):
+            return False
+        asked.add(state)
+        return True
+
+    private.let_get_query(session, needs_query)
 
 
 def names_with_stand_ins(state: _State) -> set[str]:
