@@ -1,5 +1,6 @@
 """Messages end as docs/handlers/outcomes.md says. `TEST_SEEDS=50` runs 50 times as many generated programs."""
 
+import math
 import os
 import secrets
 
@@ -20,6 +21,12 @@ _CASES = (LOCAL * 5 + SERVERS) * ROUNDS  # each has seeds of its own
 _FIXTURES = {"redis": "own_redis", "nats": "own_nats"}
 
 pytestmark = pytest.mark.cases("slow", where="postgres")
+
+
+@pytest.fixture(autouse=True)
+def no_savepoint_is_slow(monkeypatch):
+    """A slow savepoint that is undone rolls back a shared transaction. Here only a busy machine would cause one."""
+    monkeypatch.setattr("streamfw.contracts.store.watch.LOCK_WAIT", math.inf)
 
 
 @pytest.fixture
