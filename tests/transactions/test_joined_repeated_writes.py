@@ -18,6 +18,7 @@ from sqlalchemy.orm import (
 )
 
 from streamfw import Message, Retry
+from streamfw.orm.joining.stand_ins import KEPT_CORRECTIONS
 
 from .layered import maker_of
 from .test_joined_sessions import maker, on, sales  # noqa: F401
@@ -311,3 +312,85 @@ async def test_an_object_is_an_ordinary_one_after_the_query(site, maker):
         cart = weakref.ref(kept.pop())
         gc.collect()
         assert cart() is None
+
+
+async def test_objects_that_no_retry_loads_again_are_freed(site, maker):
+    async def handler(n: int, message: Message):
+        await session.execute(select(1))
+        if message.attempt == 1:
+            await session.execute(text("update line set amount = 1"))
+            cart = await session.get(Cart, n, options=[selectinload(Cart.lines).joinedload(Line.cart)])
+            kept.setdefault("cart", cart)
+        await session.commit()
+
+    kept = {}
+    numbers = range(10, 10 + 3 * KEPT_CORRECTIONS)
+    for number in numbers:
+        site.sql(f"insert into cart values ({number}, 0)")
+        site.sql(f"insert into line values ({number}, {number}, 0)")
+    async with maker(expire_on_commit=False) as session:
+        await sales(site, maker, handler, numbers, workers=1)
+        gc.collect()
+        assert len([one for one in session if isinstance(one, Cart)]) <= KEPT_CORRECTIONS + 1
+        cart = await session.get(Cart, kept["cart"].id, options=[selectinload(Cart.lines)])
+        assert contents(cart) == (0, [0])
+
+
+async def test_a_retry_sees_the_repeated_write_of_its_middleware(site, maker):
+    async def writes(message, call_next):
+        await session.run_sync(RAISE_TOTAL)
+        kept.append(await session.scalar(select(Cart)))
+        await session.commit()
+        return await call_next(message)
+
+    async def handler(n: int, message: Message):
+        totals.append(kept[-1].total)
+        session.add(Cart(id=2, total=0))
+        await session.commit()
+        if message.attempt < 3:
+            raise Retry(after=0)
+
+    kept = []
+    totals = []
+    async with maker(expire_on_commit=False) as session:
+        await sales(site, maker, handler, attempts=3, middleware=[writes])
+    assert totals == [5, 5, 5]
+
+
+async def test_a_refreshed_value_is_undone_again(site, maker):
+    async def handler(n: int, message: Message):
+        session.add(Cart(id=2, total=0))
+        await session.commit()
+        if message.attempt < 3:
+            await session.run_sync(RAISE_TOTAL)
+            await session.refresh(cart)
+        totals.append((await session.get(Cart, 1)).total)
+        await session.commit()
+        if message.attempt == 2:
+            raise Retry(after=0)
+
+    totals = []
+    async with maker(expire_on_commit=False) as session:
+        cart = await session.get(Cart, 1)
+        await session.commit()
+        await sales(site, maker, handler, attempts=3)
+    assert totals == [5, 5, 0]
+
+
+async def test_a_second_failure_does_not_bring_back_an_outdated_value(site, maker):
+    async def handler(n: int, message: Message):
+        totals.append((await session.get(Cart, 1)).total)
+        await session.execute(text("update cart set total = :total"), {"total": 7 if message.attempt == 1 else 5})
+        await session.refresh(cart)
+        await session.commit()
+        if message.attempt == 2:
+            raise Retry(after=0)
+
+    totals = []
+    site.sql("update cart set total = 5")
+    async with maker(expire_on_commit=False) as session:
+        cart = await session.get(Cart, 1)
+        await session.commit()
+        site.sql("update cart set total = 0")
+        await sales(site, maker, handler, attempts=3)
+    assert totals == [5, 0, 0]

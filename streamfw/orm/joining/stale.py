@@ -29,6 +29,7 @@ from .stand_ins import SeenValues, names_with_stand_ins, unload_changed
 __all__ = ["SessionUse", "correct_if_stale", "correct_in_this_thread", "mark_stale", "moment"]
 
 _Names = dict[InstanceState[object], set[str]]
+_UNKNOWN: Final[object] = LoaderCallableStatus.NO_VALUE
 
 moment: Final = count().__next__
 """Returns a number that puts calls and rollbacks in order."""
@@ -62,14 +63,18 @@ class SessionUse:
             states = (one for one in session.identity_map.all_states() if one.key not in self.committed_keys)
             self.before = {state: state.dict | state.committed_state for state in states}
 
-    def note_correction(self, failed: SessionUse, undone: _Names) -> None:
+    def note_correction(self, failed: SessionUse, only_read: _Names) -> None:
         """Correct the noted values, which may date from before or during the correction of the session.
 
-        `undone`: the attributes that have shown an undone write. The call may write the same values again.
+        What the failed call has `only_read` may be an undone write. What was loaded before it still counts as loaded.
         """
-        for state, names in undone.items():
+        for state, names in only_read.items():
             own = {name: value for name, value in self.before.get(state, {}).items() if name not in names}
-            self.before[state] = failed.before.get(state, {}) | own
+            self.before[state] = dict.fromkeys(failed.before.get(state, ()), _UNKNOWN) | own
+
+    def forget_values(self) -> None:
+        """Remember only which attributes were loaded before the call."""
+        self.before = {state: dict.fromkeys(values, _UNKNOWN) for state, values in self.before.items()}
 
     def untouched(self, state: InstanceState[object]) -> set[str]:
         """Return the attributes that the call has neither loaded nor written."""
@@ -153,7 +158,7 @@ _lock: Final = threading.Lock()
 def mark_stale(session: Session, use: SessionUse, before_use: Callable[[Session], None]) -> None:
     """Note the rollback of `use`. `before_use` must call `correct_if_stale`."""
     if any(other.undone_at > use.began for other in _undone.get(session, ())):
-        use.before.clear()  # it may have the writes of that other call
+        use.forget_values()  # they may be the writes of that other call
     if use.thread is None and not private.has_connection(session):
         use.undo(session, discards_changes=True)
     with _lock:
@@ -196,10 +201,11 @@ def correct_if_stale(session: Session, call_began: int, running: Iterable[Sessio
     if session.expire_on_commit:  # its program expects expired objects
         _expire_doubtful(session, untouched)
         return
-    undone = _reload(session, instances, untouched, uses)
-    first_failed = min(uses, key=lambda use: use.began)
+    only_read = _reload(session, instances, untouched, uses)
+    first_failed = _earliest(uses)
     for use in running:
-        use.note_correction(first_failed, undone)
+        if use.began > first_failed.undone_at:
+            use.note_correction(first_failed, only_read)
 
 
 def _expire_doubtful(session: Session, untouched: _Names) -> None:
@@ -210,18 +216,19 @@ def _expire_doubtful(session: Session, untouched: _Names) -> None:
 def _reload(
     session: Session, instances: dict[InstanceState[object], object], untouched: _Names, uses: list[SessionUse]
 ) -> _Names:
-    """Return, for each object, the attributes that have shown an undone write."""
+    """Return, for each object, the attributes that the failed calls have loaded, and not written."""
     changed_tables = {name for use in uses for name in use.changed_tables}
     deleted_keys = {key for use in uses for key in use.deleted_keys}
     kept = {}
+    only_read = {}
     seen = {}
     loaded = {}
     for state in instances:
         written = {name for use in uses for name in use.written.get(state, ())}
-        only_read = state.unmodified.intersection(state.dict) - written - untouched[state]
-        kept[state] = KeptMembers(state, only_read, changed_tables, deleted_keys)
+        only_read[state] = state.unmodified.intersection(state.dict) - written - untouched[state]
+        kept[state] = KeptMembers(state, only_read[state], changed_tables, deleted_keys)
         overwritten = {name: value for use in uses for name, value in use.overwritten.get(state, {}).items()}
-        seen[state] = SeenValues(state, only_read, overwritten)
+        seen[state] = SeenValues(state, only_read[state], overwritten)
         if not state.expired:
             never_loaded = state.unloaded - written
             loaded[state] = state.unmodified - never_loaded - untouched[state]
@@ -239,7 +246,7 @@ def _reload(
             _expire_unchanged(session, state, set())  # so that `get` looks for its row
     may_unload = {state: names - _stays_loaded(state, uses) for state, names in loaded.items() if state not in gone}
     unload_changed(session, may_unload, seen)
-    return {state: values.only_read - state.dict.keys() for state, values in seen.items()}
+    return only_read
 
 
 def _refresh(session: Session, instance: object, names: set[str]) -> bool:
@@ -261,8 +268,12 @@ def _changed(state: InstanceState[object]) -> set[str]:
 
 def _stays_loaded(state: InstanceState[object], uses: list[SessionUse]) -> set[str]:
     """The retry would not load what was loaded before the failure, and an ``update()`` sets only loaded attributes."""
-    loaded_before = {name for use in uses for name in use.before.get(state, ())}
+    loaded_before = set(_earliest(uses).before.get(state, ()))
     return loaded_before.union(*(use.set_in_bulk.get(state, ()) for use in uses))
+
+
+def _earliest(uses: list[SessionUse]) -> SessionUse:
+    return min(uses, key=lambda use: use.began)
 
 
 def _untouched(state: InstanceState[object], uses: list[SessionUse]) -> set[str]:

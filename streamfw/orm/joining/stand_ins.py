@@ -14,7 +14,8 @@ import sys
 from collections.abc import Collection, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass
-from weakref import WeakSet
+from typing import Final
+from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import InstanceState, LoaderCallableStatus, PassiveFlag, Session
@@ -28,6 +29,9 @@ __all__ = ["SeenValues", "names_with_stand_ins", "unload_changed"]
 
 _State = InstanceState[object]
 
+KEPT_CORRECTIONS: Final = 10
+"""How many corrections of a session keep the members of relationships in their stand-ins."""
+
 
 class SeenValues:
     """What a failed attempt has seen of one object: what it has only read, and the columns before it wrote them.
@@ -37,7 +41,6 @@ class SeenValues:
 
     def __init__(self, state: _State, only_read: set[str], overwritten: dict[str, object]) -> None:
         self._state = state
-        self.only_read = only_read
         self._values = overwritten | {name: _value(state, name) for name in _mapped(state, only_read)}
 
     def has_changed(self, name: str) -> bool:
@@ -52,9 +55,12 @@ class SeenValues:
         return _identities(seen) != _identities(stored)
 
 
-@dataclass(frozen=True)
+@dataclass(eq=False)
 class _StandIn:
-    """The loader of one attribute of one object. It is pickled with that object."""
+    """The loader of one attribute of one object. It is pickled with that object.
+
+    `value` is `NO_VALUE` once it has let go of its members.
+    """
 
     name: str
     value: object
@@ -63,6 +69,10 @@ class _StandIn:
     def __call__(self, state: _State, passive: PassiveFlag) -> object:
         if not passive & PassiveFlag.SQL_OK:  # a backref, or the condition of an `update()`
             return self._peek(state)
+        if self.value is LoaderCallableStatus.NO_VALUE:
+            private.remove_loader(state, self.name)
+            getattr(state.object, self.name)
+            return LoaderCallableStatus.ATTR_WAS_SET
         if state.session is None or not self.may_refresh or not _may_block():
             return self.value
         private.remove_loader(state, self.name)
@@ -77,7 +87,7 @@ class _StandIn:
     def _peek(self, state: _State) -> object:
         """A returned value counts as loaded. Only a relationship to one object must tell, because it is being set."""
         relationship = state.mapper.relationships.get(self.name)
-        if relationship is None or relationship.uselist:
+        if relationship is None or relationship.uselist or self.value is LoaderCallableStatus.NO_VALUE:
             return LoaderCallableStatus.PASSIVE_NO_RESULT
         return self.value
 
@@ -92,6 +102,23 @@ def unload_changed(session: Session, reloaded: Mapping[_State, set[str]], seen: 
         private.unload(session, state, stand_in.name, stand_in)
     if stand_ins:
         _let_first_get_query(session)
+        _release_old_members(
+            session, WeakSet(one for state, one in stand_ins if one.name in state.mapper.relationships)
+        )
+
+
+_with_members: Final[WeakKeyDictionary[Session, list[WeakSet[_StandIn]]]] = WeakKeyDictionary()
+
+
+def _release_old_members(session: Session, newest: WeakSet[_StandIn]) -> None:
+    """The session holds a stand-in, which holds its members, and they may hold their owner. So none is ever freed."""
+    if not newest:
+        return
+    corrections = [*filter(None, _with_members.get(session, ())), newest]
+    for old in corrections[:-KEPT_CORRECTIONS]:
+        for stand_in in old:
+            stand_in.value = LoaderCallableStatus.NO_VALUE
+    _with_members[session] = corrections[-KEPT_CORRECTIONS:]
 
 
 def _let_first_get_query(session: Session) -> None:
