@@ -21,6 +21,7 @@ from streamfw import Message, Retry
 from streamfw.orm.joining.stand_ins import KEPT_CORRECTIONS
 
 from .layered import maker_of
+from .test_joined_filters import sending
 from .test_joined_sessions import maker, on, sales  # noqa: F401
 
 # ruff: noqa: F811
@@ -52,10 +53,6 @@ def tables(site):
     site.sql("create table line as select 1 id, 1 cart_id, 1 amount union select 2, 1, 2")
 
 
-def sending(sql):
-    return lambda session: session.execute(text(sql))
-
-
 def asking(query):
     return lambda session: session.scalars(query).unique().one()
 
@@ -80,7 +77,7 @@ READS = {
 }
 
 
-async def in_both_attempts(site, blocking, work, then=lambda found: found, **options):
+async def in_both_attempts(site, blocking, work, then=lambda found: found):
     """Return what `then` makes of each attempt's result. In async code, `then` cannot load anything."""
     kept = []
     seen = []
@@ -98,7 +95,7 @@ async def in_both_attempts(site, blocking, work, then=lambda found: found, **opt
 
     async with maker_of(site, blocking=blocking) as maker:
         session = maker(expire_on_commit=False)
-        await sales(site, maker, handler, **options)
+        await sales(site, maker, handler)
     return seen
 
 

@@ -20,7 +20,7 @@ from sqlalchemy.sql import visitors
 
 from streamfw.brokerkit.private import sqlalchemy as private
 
-__all__ = ["IdentityKey", "KeptMembers", "members_of", "needs_its_query", "note_filters"]
+__all__ = ["IdentityKey", "KeptMembers", "members_of", "needs_its_query", "note_filters", "relationships_with_members"]
 
 IdentityKey = tuple[type, tuple[object, ...], object]
 _Relationship = RelationshipProperty[object]
@@ -47,7 +47,7 @@ class KeptMembers:
         self._to_filter: dict[_Relationship, list[object]] = {}
         self._to_set: dict[_Relationship, list[object]] = {}
         filtered = _filtered_relationships(state)
-        for relationship in _relationships_with_members(state, names):
+        for relationship in relationships_with_members(state, names):
             is_filtered = relationship in filtered
             if is_filtered or _tables_of_members(relationship).isdisjoint(changed_tables):
                 self._keep(state, relationship, is_filtered)
@@ -102,7 +102,7 @@ class KeptMembers:
 
 def needs_its_query(state: InstanceState[object], relationship: _Relationship) -> bool:
     """Return whether a refresh is known to find other members than the query that has loaded the relationship."""
-    return relationship.lazy in ("noload", None) or relationship in _filtered_relationships(state)
+    return _never_loads(relationship) or relationship in _filtered_relationships(state)
 
 
 def _filtered_relationships(state: InstanceState[object]) -> set[object]:
@@ -112,7 +112,8 @@ def _filtered_relationships(state: InstanceState[object]) -> set[object]:
     return filtered
 
 
-def _relationships_with_members(state: InstanceState[object], names: set[str]) -> list[_Relationship]:
+def relationships_with_members(state: InstanceState[object], names: set[str]) -> list[_Relationship]:
+    """Return the relationships among `names` that hold their members in memory."""
     named = (one for one in state.mapper.relationships if one.key in names)
     return [one for one in named if one.lazy not in ("dynamic", "write_only")]
 
@@ -125,8 +126,12 @@ def _tables_of_members(relationship: _Relationship) -> set[str]:
     return {one.name.lower() for one in tables if isinstance(one, TableClause)}
 
 
+def _never_loads(relationship: _Relationship) -> bool:
+    return relationship.lazy in ("noload", None)
+
+
 def _refresh_finds_nothing(state: InstanceState[object], relationship: _Relationship, is_filtered: bool) -> bool:
-    if relationship.lazy in ("noload", None):
+    if _never_loads(relationship):
         return True
     return is_filtered and private.has_noload_option(state)
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Final
@@ -23,20 +23,21 @@ from sqlalchemy.orm.attributes import instance_state
 
 from streamfw.brokerkit.private import sqlalchemy as private
 
-from .filters import members_of, needs_its_query
+from .filters import members_of, needs_its_query, relationships_with_members
 
 __all__ = ["SeenValues", "names_with_stand_ins", "unload_changed"]
 
 _State = InstanceState[object]
 
 KEPT_CORRECTIONS: Final = 10
-"""How many corrections of a session keep the members of relationships in their stand-ins."""
+"""The stand-in of a relationship drops its members after this many later corrections of its session."""
 
 
 class SeenValues:
-    """What a failed attempt has seen of one object: what it has only read, and the columns before it wrote them.
+    """The values of one object that a failed attempt has seen.
 
-    Any other attribute counts as changed.
+    For a column that the attempt has written, that is the value before the write. An attribute without a known value
+    counts as changed.
     """
 
     def __init__(self, state: _State, only_read: set[str], overwritten: dict[str, object]) -> None:
@@ -158,9 +159,9 @@ def _stand_in(state: _State, name: str) -> _StandIn:
     return _StandIn(name, _value(state, name), may_refresh)
 
 
-def _mapped(state: _State, names: Collection[str]) -> set[str]:
+def _mapped(state: _State, names: set[str]) -> set[str]:
     """Return those of `names` that are loaded columns, or loaded relationships that hold their members."""
-    relationships = (one.key for one in state.mapper.relationships if one.lazy not in ("dynamic", "write_only"))
+    relationships = (one.key for one in relationships_with_members(state, names))
     return {*state.mapper.column_attrs.keys(), *relationships}.intersection(names, state.dict)
 
 
