@@ -210,8 +210,9 @@ async def test_handlers_that_compute_leave_no_leader(service, patient, monkeypat
     monkeypatch.setattr(CANDIDATE + "COMPUTING", 0.1)
     for _ in range(60):
         await service.send(COMPUTES)
-        if not any(one.candidate.stands_by for one in replicas):
+        if all(one.candidate.fit_at for one in replicas):  # between two leaders, a fit replica does not stand by either
             break
+    await eventually(lambda: all(one.place == "waiting" for one in replicas))
     assert not any(one.candidate.stands_by for one in replicas)
     await eventually(lambda: all(len(one.listener._election.channels) == 3 for one in replicas))
 
