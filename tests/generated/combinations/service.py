@@ -194,10 +194,9 @@ class Service:
         own = own and case.change != "move"
         store = "marks" if case.marks == "other" else "default" if own else self.store
         if self.role == OTHER:
-            # A copy must not outlive its mark.
-            resent = (case.outbox == "tracked" or (case.relayed and case.peer == "blocking")) and case.crashes
-            if case.relayed and case.pace == "slow":  # a busy machine can end the short lease of any relay
-                resent = True
+            # A copy must not outlive its mark. A busy machine can end the short lease of any relay.
+            has_short_leases = case.crashes or case.pace == "slow"
+            resent = (case.outbox == "tracked" and case.crashes) or (case.relayed and has_short_leases)
             return Inbox(store, keep=timedelta(seconds=LONG if resent else 1))
         return Inbox(
             **(self._db if store == "db" else {"store": store}), mode=case.inbox, lease=self._lease, scope=self._scope
