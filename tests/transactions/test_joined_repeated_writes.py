@@ -6,7 +6,7 @@ import pickle
 import weakref
 
 import pytest
-from sqlalchemy import ForeignKey, event, insert, inspect, select, text, update
+from sqlalchemy import ForeignKey, Integer, column, event, insert, inspect, select, table, text, update
 from sqlalchemy.orm import (
     DeclarativeBase,
     Mapped,
@@ -45,6 +45,11 @@ class Line(Base):
     cart_id: Mapped[int] = mapped_column(ForeignKey("cart.id"))
     amount: Mapped[int]
     cart: Mapped[Cart] = relationship(back_populates="lines")
+
+
+class CartView(Base):
+    __table__ = table("cart", column("id", Integer), column("total", Integer)).alias()
+    __mapper_args__ = {"primary_key": [__table__.c.id]}
 
 
 @pytest.fixture(autouse=True)
@@ -122,6 +127,19 @@ async def test_a_lazy_load_shows_the_repeated_write(site, write, blocking):
 
     change, (_, amounts) = WRITES[write]
     assert await in_both_attempts(site, blocking, work, lambda found: found[1]) == [amounts] * 2
+
+
+@pytest.mark.parametrize("blocking", [False, True], ids=["async", "blocking"])
+@pytest.mark.parametrize("way", ["query", "attribute"])
+async def test_a_class_on_a_table_without_a_key_shows_the_repeated_write(site, way, blocking):
+    def work(session):
+        RAISE_TOTAL(session)
+        if way == "query" or not views:
+            views.append(session.scalar(select(CartView)))
+        return views[-1].total
+
+    views = []
+    assert await in_both_attempts(site, blocking, work) == [5, 5]
 
 
 async def test_a_change_of_the_object_builds_on_the_repeated_write(site):

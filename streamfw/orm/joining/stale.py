@@ -17,14 +17,13 @@ from itertools import count
 from typing import Final
 from weakref import WeakKeyDictionary, WeakSet
 
-from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import InstanceState, LoaderCallableStatus, Session
 from sqlalchemy.orm.attributes import flag_modified, instance_state, set_committed_value
 
 from streamfw.brokerkit.private import sqlalchemy as private
 
 from .filters import IdentityKey, KeptMembers
-from .stand_ins import SeenValues, names_with_stand_ins, unload_changed
+from .stand_ins import SeenValues, names_with_stand_ins, refresh, unload_changed
 
 __all__ = ["SessionUse", "correct_if_stale", "correct_in_this_thread", "mark_stale", "moment"]
 
@@ -236,9 +235,11 @@ def _reload(
 
     restored = {state: kept[state].before_refresh(instance) for state, instance in instances.items()}
     gone = set()
-    for state, names in loaded.items():
-        if not _refresh(session, instances[state], names - restored[state]):
-            gone.add(state)
+    with session.no_autoflush:
+        for state, names in loaded.items():
+            missing = names - restored[state]
+            if missing and not refresh(session, instances[state], missing):
+                gone.add(state)
     for state, instance in instances.items():
         if state not in gone:
             kept[state].after_refresh(session, instance, gone)
@@ -247,18 +248,6 @@ def _reload(
     may_unload = {state: names - _stays_loaded(state, uses) for state, names in loaded.items() if state not in gone}
     unload_changed(session, may_unload, seen)
     return only_read
-
-
-def _refresh(session: Session, instance: object, names: set[str]) -> bool:
-    """Return False if the row is gone."""
-    if not names:
-        return True
-    try:
-        with session.no_autoflush:
-            session.refresh(instance, names)
-    except InvalidRequestError:
-        return False
-    return True
 
 
 def _changed(state: InstanceState[object]) -> set[str]:

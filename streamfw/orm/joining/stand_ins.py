@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Final
@@ -25,7 +25,7 @@ from streamfw.brokerkit.private import sqlalchemy as private
 
 from .filters import members_of, needs_its_query, relationships_with_members
 
-__all__ = ["SeenValues", "names_with_stand_ins", "unload_changed"]
+__all__ = ["SeenValues", "names_with_stand_ins", "refresh", "unload_changed"]
 
 _State = InstanceState[object]
 
@@ -78,12 +78,9 @@ class _StandIn:
             return self.value
         private.remove_loader(state, self.name)
         is_column = self.name in state.mapper.column_attrs
-        try:
-            with state.session.no_autoflush if is_column else nullcontext():
-                state.session.refresh(state.object, [self.name])
-        except InvalidRequestError:  # its row is gone
-            return self.value
-        return LoaderCallableStatus.ATTR_WAS_SET
+        with state.session.no_autoflush if is_column else nullcontext():
+            has_row = refresh(state.session, state.object, [self.name])
+        return LoaderCallableStatus.ATTR_WAS_SET if has_row else self.value
 
     def _peek(self, state: _State) -> object:
         """A returned value counts as loaded. Only a relationship to one object must tell, because it is being set."""
@@ -91,6 +88,25 @@ class _StandIn:
         if relationship is None or relationship.uselist or self.value is LoaderCallableStatus.NO_VALUE:
             return LoaderCallableStatus.PASSIVE_NO_RESULT
         return self.value
+
+
+def refresh(session: Session, instance: object, names: Collection[str]) -> bool:
+    """Load attributes again. Return False if the row is gone."""
+    try:
+        try:
+            session.refresh(instance, names)
+        except KeyError:  # SQLAlchemy only expires them if the class maps a select from a table without a primary key
+            _load_expired(instance, names)
+    except InvalidRequestError:
+        return False
+    return True
+
+
+def _load_expired(instance: object, names: Collection[str]) -> None:
+    """Columns come first, because their query also fills the relationships that must not load by themselves."""
+    relationships = instance_state(instance).mapper.relationships
+    for name in sorted(names, key=lambda name: name in relationships):
+        getattr(instance, name)
 
 
 def unload_changed(session: Session, reloaded: Mapping[_State, set[str]], seen: Mapping[_State, SeenValues]) -> None:
