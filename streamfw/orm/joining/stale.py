@@ -200,6 +200,7 @@ def correct_if_stale(session: Session, call_began: int, running: Iterable[Sessio
     if session.expire_on_commit:  # its program expects expired objects
         _expire_doubtful(session, untouched)
         return
+    private.let_delete_again(session)  # the reload can make a second object for a row that the attempt has deleted
     only_read = _reload(session, instances, untouched, uses)
     first_failed = _earliest(uses)
     for use in running:
