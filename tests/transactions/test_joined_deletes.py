@@ -1,13 +1,18 @@
 """A retry deletes again an object that it has kept, in a session that outlives the failed attempt."""
 
 import asyncio
+import gc
+import weakref
 
 import pytest
-from sqlalchemy import ForeignKey, delete, select
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, relationship
+from sqlalchemy import ForeignKey, delete, event, select, text
+from sqlalchemy.exc import InvalidRequestError
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship
 
 from .layered import maker_of
-from .test_joined_sessions import on, sales
+from .test_joined_sessions import maker, on, sales  # noqa: F401
+
+# ruff: noqa: F811
 
 pytestmark = on("sqlite")
 
@@ -18,6 +23,7 @@ class Base(DeclarativeBase): ...
 class Cart(Base):
     __tablename__ = "cart"
     id: Mapped[int] = mapped_column(primary_key=True)
+    total: Mapped[int]
     lines: Mapped[list["Line"]] = relationship(back_populates="cart", order_by="Line.id", cascade="all, delete-orphan")
 
 
@@ -31,7 +37,7 @@ class Line(Base):
 
 @pytest.fixture(autouse=True)
 def tables(site):
-    site.sql("create table cart as select 1 id")
+    site.sql("create table cart as select 1 id, 0 total union select 2, 0")
     site.sql("create table line as select 1 id, 1 cart_id, 1 amount union select 2, 1, 2")
 
 
@@ -75,25 +81,78 @@ DELETES = {  # with the amounts that remain
 }
 
 
+async def run(session, function):
+    if isinstance(session, Session):
+        return await asyncio.to_thread(function, session)
+    return await session.run_sync(function)
+
+
+async def retry(site, maker, session, write):
+    """Return the cart and its first line, which both attempts have got."""
+
+    def attempt(session):
+        session.execute(select(1))
+        write(session, *kept)
+        session.commit()
+
+    async def handler(n: int):
+        await run(session, attempt)
+
+    kept = await run(session, load)
+    await sales(site, maker, handler)
+    session = None  # the app may outlive this function
+    return kept
+
+
+def amounts(site):
+    return [amount for (amount,) in site.sql("select amount from line order by id")]
+
+
+@pytest.mark.filterwarnings("ignore:Object of type <Line> not in session")  # the twin of a removed member
 @pytest.mark.parametrize("blocking", [False, True], ids=["async", "blocking"])
 @pytest.mark.parametrize("way", DELETES)
 async def test_the_retry_deletes_a_kept_object_again(site, way, blocking):
-    def attempt(session):
-        session.execute(select(1))
-        remove(session, *kept)
-        session.commit()
-
-    async def run(function):
-        if blocking:
-            return await asyncio.to_thread(function, session)
-        return await session.run_sync(function)
-
-    async def handler(n: int):
-        await run(attempt)
-
     remove, remaining = DELETES[way]
     async with maker_of(site, blocking=blocking) as maker:
-        session = maker(expire_on_commit=False)
-        kept = await run(load)
-        await sales(site, maker, handler)
-    assert [amount for (amount,) in site.sql("select amount from line order by id")] == remaining
+        await retry(site, maker, maker(expire_on_commit=False), remove)
+    assert amounts(site) == remaining
+
+
+async def test_listeners_get_the_object_that_the_retry_has_passed(site, maker):
+    deleted = []
+    async with maker(expire_on_commit=False) as session:
+        event.listen(session.sync_session, "before_flush", lambda flushing, *_: deleted.extend(flushing.deleted))
+        _, line = await retry(site, maker, session, append_and_delete)
+    assert deleted == [line, line]
+
+
+async def test_a_new_row_with_the_key_of_a_deleted_object_stays(site, maker):
+    def reuse_key(session):
+        line = session.get(Line, 2)
+        session.delete(line)
+        session.commit()
+        successor = Line(id=2, cart_id=1, amount=7)
+        session.add(successor)
+        session.commit()
+        session.delete(line)
+
+    async with maker(expire_on_commit=False) as session:
+        await retry(site, maker, session, append_and_delete)
+        with pytest.raises(InvalidRequestError, match="another instance with key"):
+            await run(session, reuse_key)
+    assert amounts(site) == [7, 3]
+
+
+def load_after_write(session, cart, line):
+    session.execute(text("update cart set total = 5 where id = 2"))
+    cart.neighbour = session.get(Cart, 2)  # so that it outlives the attempt
+
+
+@pytest.mark.parametrize("write", [append_and_delete, load_after_write])
+async def test_a_corrected_session_is_freed_when_it_is_dropped(site, maker, write):
+    session = maker(expire_on_commit=False)
+    await retry(site, maker, session, write)
+    dropped = weakref.ref(session.sync_session)
+    gc.collect()  # the failed attempt's traceback
+    del session
+    assert dropped() is None
