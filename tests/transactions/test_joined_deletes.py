@@ -1,16 +1,15 @@
-"""A retry deletes again an object that it has kept, in a session that outlives the failed attempt."""
+"""A retry repeats a delete, in a session that outlives the failed attempt."""
 
 import asyncio
 import gc
 import weakref
 
 import pytest
-from sqlalchemy import ForeignKey, delete, event, select, text
-from sqlalchemy.exc import InvalidRequestError
+from sqlalchemy import ForeignKey, delete, select, text
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, relationship
 
 from .layered import maker_of
-from .test_joined_sessions import maker, on, sales  # noqa: F401
+from .test_joined_sessions import app_of, maker, on, sales  # noqa: F401
 
 # ruff: noqa: F811
 
@@ -58,6 +57,10 @@ def append_and_delete(session, cart, line):
     session.delete(line)
 
 
+def with_fetched_line(write):
+    return lambda session, cart, line: write(session, cart, session.get(Line, line.id))
+
+
 def change_and_delete(session, cart, line):
     line.amount = 9
     session.flush()
@@ -74,8 +77,8 @@ DELETES = {  # with the amounts that remain
     "an object": (lambda session, cart, line: session.delete(line), [2]),
     "a cascade": (lambda session, cart, line: session.delete(cart), []),
     "a statement": (lambda session, cart, line: session.execute(delete(Line).where(Line.id == 1)), [2]),
-    "a removed member": (remove_and_delete, [2]),
-    "a member beside a new one": (append_and_delete, [2, 3]),
+    "a removed member": (with_fetched_line(remove_and_delete), [2]),
+    "a member beside a new one": (with_fetched_line(append_and_delete), [2, 3]),
     "a changed object": (change_and_delete, [2]),
     "a replaced object": (replace, [9, 2]),
 }
@@ -88,7 +91,7 @@ async def run(session, function):
 
 
 async def retry(site, maker, session, write):
-    """Return the cart and its first line, which both attempts have got."""
+    """Both attempts get the same cart, and its first line."""
 
     def attempt(session):
         session.execute(select(1))
@@ -101,46 +104,35 @@ async def retry(site, maker, session, write):
     kept = await run(session, load)
     await sales(site, maker, handler)
     session = None  # the app may outlive this function
-    return kept
 
 
 def amounts(site):
     return [amount for (amount,) in site.sql("select amount from line order by id")]
 
 
-@pytest.mark.filterwarnings("ignore:Object of type <Line> not in session")  # the twin of a removed member
 @pytest.mark.parametrize("blocking", [False, True], ids=["async", "blocking"])
 @pytest.mark.parametrize("way", DELETES)
-async def test_the_retry_deletes_a_kept_object_again(site, way, blocking):
+async def test_the_retry_deletes_again(site, way, blocking):
     remove, remaining = DELETES[way]
     async with maker_of(site, blocking=blocking) as maker:
         await retry(site, maker, maker(expire_on_commit=False), remove)
     assert amounts(site) == remaining
 
 
-async def test_listeners_get_the_object_that_the_retry_has_passed(site, maker):
-    deleted = []
-    async with maker(expire_on_commit=False) as session:
-        event.listen(session.sync_session, "before_flush", lambda flushing, *_: deleted.extend(flushing.deleted))
-        _, line = await retry(site, maker, session, append_and_delete)
-    assert deleted == [line, line]
+@pytest.mark.parametrize("write", [remove_and_delete, append_and_delete])
+async def test_a_kept_object_is_refused_beside_the_one_that_its_collection_has_loaded(site, maker, caplog, write):
+    """Neither can stand for the other: their members, versions and unmapped attributes may differ."""
 
-
-async def test_a_new_row_with_the_key_of_a_deleted_object_stays(site, maker):
-    def reuse_key(session):
-        line = session.get(Line, 2)
-        session.delete(line)
-        session.commit()
-        successor = Line(id=2, cart_id=1, amount=7)
-        session.add(successor)
-        session.commit()
-        session.delete(line)
+    async def handler(n: int):
+        await session.execute(select(1))
+        await session.run_sync(write, *kept)
+        await session.commit()
 
     async with maker(expire_on_commit=False) as session:
-        await retry(site, maker, session, append_and_delete)
-        with pytest.raises(InvalidRequestError, match="another instance with key"):
-            await run(session, reuse_key)
-    assert amounts(site) == [7, 3]
+        kept = await session.run_sync(load)
+        await site.handled(app_of(site, maker, handler), [1])
+    assert (amounts(site), site.waiting("orders.dead")) == ([1, 2], [1])
+    assert "another instance with key" in caplog.text
 
 
 def load_after_write(session, cart, line):
@@ -148,10 +140,9 @@ def load_after_write(session, cart, line):
     cart.neighbour = session.get(Cart, 2)  # so that it outlives the attempt
 
 
-@pytest.mark.parametrize("write", [append_and_delete, load_after_write])
-async def test_a_corrected_session_is_freed_when_it_is_dropped(site, maker, write):
+async def test_a_corrected_session_is_freed_when_it_is_dropped(site, maker):
     session = maker(expire_on_commit=False)
-    await retry(site, maker, session, write)
+    await retry(site, maker, session, load_after_write)
     dropped = weakref.ref(session.sync_session)
     gc.collect()  # the failed attempt's traceback
     del session

@@ -24,7 +24,6 @@ from streamfw.brokerkit.private import sqlalchemy as private
 
 from .filters import IdentityKey, KeptMembers
 from .stand_ins import SeenValues, names_with_stand_ins, refresh, unload_changed
-from .twins import let_added_objects_give_way
 
 __all__ = ["SessionUse", "correct_if_stale", "correct_in_this_thread", "mark_stale", "moment"]
 
@@ -202,7 +201,6 @@ def correct_if_stale(session: Session, call_began: int, running: Iterable[Sessio
         _expire_doubtful(session, untouched)
         return
     only_read = _reload(session, instances, untouched, uses)
-    let_added_objects_give_way(session, instances)
     first_failed = _earliest(uses)
     for use in running:
         if use.began > first_failed.undone_at:
