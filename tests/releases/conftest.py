@@ -23,6 +23,7 @@ RELEASES = {
     "d2b1d6aa": "0.6",
     "e040d05c": "0.7",
     "1a03d5db": "0.8",
+    "3bc780cc": "0.9",
 }
 OLDEST = next(iter(RELEASES))
 NEWEST = next(reversed(RELEASES))
