@@ -1,7 +1,8 @@
 """Drains a subscriber. The handler of ``on_dead_letter=`` goes last, because its subscriber's drain can make letters.
 
 A call that the deadline cancels is repeated later, and may pay a refund twice. So letters begin only in the first half
-of the time that is left.
+of the time that is left. The stop of an app is stricter, because a kill follows it, perhaps long before the deadline.
+So a backlog of older letters gets only its first second.
 
 Another process may take the letters, so only the broker knows whether some are left. Counting is slow, so the broker is
 asked only if this process has made or fetched a letter.
@@ -29,6 +30,7 @@ _LOOK: Final = 0.05  # seconds between two looks at a pump
 _ANSWER: Final = 3.0  # seconds for one count
 _ARRIVAL: Final = 10.0  # seconds for a due letter to arrive; Kafka rebalances when the subscriber has left
 _BEHIND_RETRY: Final = 1.0  # the same while a retry waits in this process, which the broker may count as due
+_FOR_OLDER: Final = 1.0  # seconds from the stop of an app in which older letters may begin
 _REMAIN: Final = (
     "%s has ended, but dead letters still wait at %r: %s gets them, and `dlq list` shows them, only when this "
     "subscriber runs again, or in another process"
@@ -44,16 +46,17 @@ async def drain(
     subscriber: BuiltSubscriber,
     built: Built,
     connections: Mapping[str, Connection],
+    app_stop: asyncio.Event,
     deadline: float,
     leave_threads: bool = False,
 ) -> None:
-    """See `Pump.drain`."""
+    """Drain the subscriber's pump, as `Pump.drain` describes. `app_stop` is set when the whole app drains."""
     pump = subscriber.pump
     failing = subscriber.letters_of
     if failing is not None and not subscriber.paused:
         letters = _LastLetters(subscriber, failing, connections[subscriber.broker])
         try:
-            await letters.handle(deadline)
+            await letters.handle(app_stop, deadline)
         finally:
             await pump.drain(deadline, leave_threads)
         await letters.warn_of_rest(deadline + GRACE)
@@ -74,9 +77,24 @@ class _LastLetters:
         self._connection = connection
         self._pump: Pump = handler.pump
         self._clock = asyncio.get_running_loop().time
+        self._made_before = failing.pump.counters.dead
 
-    async def handle(self, deadline: float) -> None:
-        """Return when no further letter should begin. An idle handler waits for its subscriber until the deadline.
+    async def handle(self, app_stop: asyncio.Event, deadline: float) -> None:
+        """Return when no further letter should begin, because of the deadline or of the app's stop."""
+        tasks = [
+            asyncio.create_task(self._wait_for_letters(deadline)),
+            asyncio.create_task(self._keep_older_letters_out(app_stop)),
+        ]
+        try:
+            ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            ended.pop().result()
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+
+    async def _wait_for_letters(self, deadline: float) -> None:
+        """Return when the letters are handled, or time is short. An idle handler waits for its subscriber to the end.
 
         A failing one does not wait. It may need something that stops with the app, and would use up its attempts.
         """
@@ -117,6 +135,32 @@ class _LastLetters:
                 return
             else:
                 empty_counts = 0 if (await self._count()).due else empty_counts + 1
+
+    async def _keep_older_letters_out(self, app_stop: asyncio.Event) -> None:
+        """After `_FOR_OLDER`, allow one call for each letter that this drain has made. Return when none can follow."""
+        await app_stop.wait()
+        pump = self._pump
+        had_backlog = self._is_busy()
+        await asyncio.sleep(_FOR_OLDER)
+        pump.pause()
+        await pump.until_quiet()
+        if had_backlog and (await self._count()).due > self._made_in_drain():
+            return  # Older letters are still first in the queue, so no call would reach those of this drain.
+
+        earlier_calls = self._calls()
+        while True:
+            begun = self._calls() - earlier_calls + pump.worker_pool.at_work
+            if begun < self._made_in_drain():
+                pump.resume()
+            elif self._subscriber_runs():
+                pump.pause()
+            else:
+                return
+            await asyncio.sleep(_LOOK)
+
+    def _made_in_drain(self) -> int:
+        made: int = self._failing.pump.counters.dead
+        return made - self._made_before
 
     def _subscriber_runs(self) -> bool:
         return self._failing.pump.state in ("live", "draining")

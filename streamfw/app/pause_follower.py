@@ -29,7 +29,9 @@ class _Run(Protocol):
     pumps: list[Pump]
     resuming: asyncio.Lock
     started: bool
-    draining: bool
+
+    @property
+    def draining(self) -> bool: ...
 
     def connection(self, name: str) -> Connection: ...
 

@@ -34,7 +34,9 @@ class _Run(Protocol):
     """The part of `AppRun` that a subscription acts on."""
 
     started: bool
-    draining: bool
+
+    @property
+    def draining(self) -> bool: ...
 
     def add(self, one: BuiltSubscriber) -> None: ...
 

@@ -61,6 +61,39 @@ async def test_a_refund_that_is_not_due_is_left_with_a_warning(cell, caplog):
     assert caplog.text.count(REMAIN) == 1
 
 
+@pytest.mark.slow
+@cells(SERVERS, among=PLAIN)
+async def test_a_stop_leaves_a_backlog_to_the_next_run(cell, caplog):
+    refunds = []
+    seconds = 0.6
+
+    async def refund(order: int) -> None:
+        await has_backlog.wait()
+        await asyncio.sleep(seconds)
+        refunds.append(order)
+
+    form = FORMS[cell.form]
+    has_backlog = asyncio.Event()
+    app = App(name=cell.site.name, brokers=form.brokers(cell.site, LONG), store=form.app_store, watchdog=None)
+
+    @app.subscriber(cell.site.name, on_dead_letter=refund)
+    async def ship(order: int) -> None:
+        raise DeadLetter("no such address")
+
+    async with app.running():
+        await app.publish_many(cell.site.name, list(range(30)))
+        shipping, refunding = (subscriber.pump for subscriber in app.build().subscribers)
+        await eventually(lambda: shipping.counters.dead == 30 and refunding.in_flight)
+        has_backlog.set()
+    assert len(refunds) < 30
+    assert caplog.text.count(REMAIN) == 1
+
+    seconds = 0
+    async with app.running():
+        await eventually(lambda: len(refunds) >= 30)
+    assert sorted(refunds) == list(range(30))
+
+
 @pytest.mark.parametrize("is_template", [True, False])
 @cells("memory-none", among=["memory-none"])
 async def test_a_paused_refund_is_left_with_a_warning(cell, is_template, caplog):
@@ -94,16 +127,76 @@ async def test_a_backlog_or_an_outage_does_not_use_up_the_drain(letters, is_away
 
     app = App(broker="memory://", watchdog=None, drain_timeout=30)
 
-    @app.subscriber("orders", on_dead_letter=refund)
+    @app.subscriber(Template("orders.{tenant}"), on_dead_letter=refund)
     async def ship(order: int) -> None:
         raise DeadLetter("no such address")
 
-    async with app.running():
-        await app.publish_many("orders", list(range(letters)))
+    async with app.running(), app.subscribe(ship, tenant="acme"):
+        await app.publish_many("orders.acme", list(range(letters)))
         await asyncio.sleep(1)
     assert running == [], "a refund was cancelled"
     assert elapsed() < most_seconds
     assert caplog.text.count(REMAIN) == 1
+
+
+async def refunds_of_a_stop(handler_seconds, refund_seconds, closes_first=False, first_retry=None):
+    """Stop at the time 1. Return when each refund began, by its order. The orders fail after `handler_seconds`."""
+    begun = {}
+    retried = set()
+
+    async def refund(order: int) -> None:
+        if first_retry is not None and not handler_seconds[order] and order not in retried:
+            retried.add(order)
+            raise Retry(after=first_retry)
+        assert order not in begun
+        begun[order] = elapsed()
+        await asyncio.sleep(refund_seconds)
+
+    app = App(broker="memory://", watchdog=None, drain_timeout=300)
+
+    @app.subscriber(Template("orders.{tenant}"), workers=8, on_dead_letter=refund)
+    async def ship(order: int) -> None:
+        await asyncio.sleep(handler_seconds[order])
+        raise DeadLetter("no such address")
+
+    async with app.running():
+        subscription = await app.subscribe(ship, tenant="acme")
+        await app.publish_many("orders.acme", list(range(len(handler_seconds))))
+        await asyncio.sleep(1)
+        if closes_first:
+            await subscription.close()
+    return begun
+
+
+@pytest.mark.parametrize("refund_seconds", [0.03, 0.3, 4])
+@pytest.mark.parametrize("running", [[], [1.5], [5, 5, 6]])
+@in_virtual_time
+async def test_older_letters_begin_only_in_the_first_second_of_a_stop(running, refund_seconds, caplog):
+    begun = await refunds_of_a_stop([0] * 100 + running, refund_seconds)
+    assert max(begun.values()) <= 2.01
+    assert elapsed() < max([2 + refund_seconds, *running]) + 0.5
+    assert caplog.text.count(REMAIN) == 1
+
+
+@in_virtual_time
+async def test_older_letters_that_become_due_during_a_stop_do_not_prolong_it(monkeypatch):
+    monkeypatch.setattr("streamfw.memory.store.clock", asyncio.get_running_loop().time)
+    await refunds_of_a_stop([0] * 100 + [5], 0.3, first_retry=3)
+    assert elapsed() < 6
+
+
+@pytest.mark.parametrize("older", [0, 2, 5])
+@in_virtual_time
+async def test_a_stop_handles_all_letters_of_its_own_drain(older, caplog):
+    running = [1.2, 1.2, 1.9, 4, 4, 4, 9]
+    assert len(await refunds_of_a_stop([0] * older + running, 0.3)) == older + len(running)
+    assert REMAIN not in caplog.text
+
+
+@in_virtual_time
+async def test_a_subscription_that_closes_works_off_its_older_letters(caplog):
+    assert len(await refunds_of_a_stop([0] * 100, 0.3, closes_first=True)) == 100
+    assert REMAIN not in caplog.text
 
 
 @in_virtual_time
