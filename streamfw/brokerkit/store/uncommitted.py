@@ -37,15 +37,26 @@ def warn_if_closed(connection: Connection) -> None:
 
 
 def warn_unless_ended(session: Session) -> None:
-    """Watch the session's current transaction. A new listener could break a commit that is just calling the others."""
+    """Watch the session's current transaction. A new listener could break a commit that is just calling the others.
+
+    The references are weak, because the objects of a dropped session can join another only once it is freed.
+    """
     if isinstance(session.bind, Connection):  # its owner, such as a handler, may commit later
         return
     earlier = vars(session).get("close")
-    if earlier is None or getattr(earlier, "func", None) is _close:  # the program may have replaced the method
-        vars(session)["close"] = partial(_close, session, session.get_transaction())
+    if earlier is not None and getattr(earlier, "func", None) is not _close:  # the program has replaced the method
+        return
+    if (transaction := session.get_transaction()) is not None:
+        vars(session)["close"] = partial(_close, weakref.ref(session), weakref.ref(transaction))
 
 
-def _close(session: Session, transaction: SessionTransaction | None, *args: object, **kwargs: object) -> None:
+def _close(
+    owner: weakref.ref[Session], watched: weakref.ref[SessionTransaction], *args: object, **kwargs: object
+) -> None:
+    session = owner()
+    transaction = watched()
+    if session is None:
+        return
     if getattr(session.close, "func", None) is _close:
         del session.close
     if transaction is not None and transaction.is_active:
