@@ -11,6 +11,8 @@ Theory of operation
     - `ledger`: gives the transactions of guests their meaning, with savepoints.
     - `turns`: keeps the guests of concurrent tasks from overlapping.
     - `listeners`: delays ``after_commit`` until the real commit.
+    - `kept_sessions`: follows the sessions that may outlive a failed attempt, and warns of them.
+    - `unflushed`: discards what such an attempt has left unflushed.
     - `stale`: corrects the objects of sessions that outlive a rollback.
     - `filters`: keeps the filters of their relationships.
     - `named_locks`: notices locks that do not end with the transaction.

@@ -30,8 +30,9 @@ from .filters import note_filters
 from .ledger import Work
 from .scope import Scope, current_scope
 from .turns import EVERYTHING, Reservation
+from .unflushed import has_changes
 
-__all__ = ["Guest", "Host", "has_changes"]
+__all__ = ["Guest", "Host"]
 
 T = TypeVar("T")
 _STRICTNESS: Final = {"REPEATABLE READ": 1, "SERIALIZABLE": 2}
@@ -133,6 +134,7 @@ class Guest(SharedConnection):
         if self.session is None or not self.session.in_transaction():
             self.session = session
         self._scope.use_of(session)
+        self._scope.changes_in(session)
 
     def check_options(self, options: Mapping[str, object]) -> None:
         """Refuse a stricter isolation than the transaction has."""
@@ -413,11 +415,6 @@ class Guest(SharedConnection):
         transaction.close()
         if has_unflushed:
             autobegin(session)
-
-
-def has_changes(session: Session) -> bool:
-    """Return whether a session has changes that are not flushed."""
-    return bool(session.new or session.dirty or session.deleted)
 
 
 def _note_change_of_parameter(scope: Scope, facts: Statement) -> None:

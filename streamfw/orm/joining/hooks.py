@@ -13,9 +13,10 @@ from streamfw.brokerkit.private.sqlalchemy import (
 )
 from streamfw.orm.escapes import warn_in_handler
 
-from .connections import Guest, Host, has_changes
+from .connections import Guest, Host
 from .scope import Scope, current_scope
 from .stale import SessionUse
+from .unflushed import has_changes
 
 __all__ = ["admit_guests"]
 
@@ -40,7 +41,8 @@ def admit_guests() -> None:
 
     setattr(Engine, "connect", connect_or_join)  # noqa: B010 - type checkers refuse the assignment
     setattr(Engine, "raw_connection", warn_and_connect)  # noqa: B010
-    event.listen(Session, "after_transaction_create", _leave_connection_of_test)
+    event.listen(Session, "after_transaction_create", _note_transaction)
+    event.listen(Session, "before_attach", _note_attach, raw=True)
     event.listen(Session, "after_begin", _note_session)
     event.listen(Session, "after_flush", _note_flush)
     event.listen(Mapper, "refresh", _note_bulk_update, raw=True)
@@ -54,12 +56,27 @@ def _scope_of(engine: Engine) -> Scope | None:
     return scope
 
 
-def _leave_connection_of_test(session: Session, transaction: SessionTransaction) -> None:
-    """A test may have bound the maker to its connection. As a guest there, a session behaves as in production."""
-    scope = current_scope()
+def _scope_of_session(session: Session) -> Scope | None:
+    """Return the caller's scope, unless the session is the handler's parameter. Its loan ends that one."""
     is_parameter = "get_bind" in vars(session)  # see `SessionLoan.call`
-    if scope is not None and not isinstance(scope.host, Host) and not is_parameter:
+    return None if is_parameter else current_scope()
+
+
+def _note_transaction(session: Session, transaction: SessionTransaction) -> None:
+    """A session begins its transaction with its first change, long before it takes a connection."""
+    scope = _scope_of_session(session)
+    if scope is None:
+        return
+    if transaction.parent is None:
+        scope.changes_in(session)
+    if not isinstance(scope.host, Host):
+        # A test may have bound the maker to its connection. As a guest there, a session behaves as in production.
         connect_through_engine(transaction, scope.host)
+
+
+def _note_attach(session: Session, state: InstanceState[object]) -> None:
+    if (scope := _scope_of_session(session)) is not None:
+        scope.changes_in(session).note_attach(state)
 
 
 def _note_session(session: Session, _: SessionTransaction, connection: Connection) -> None:

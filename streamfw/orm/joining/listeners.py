@@ -47,13 +47,13 @@ class LateListeners:
         self._delay = delay
         self._infos: dict[Session, Info] = {}
         self._entries: dict[Session, dict[object, _Entry]] = {}
-        self._loaded: Loaded = {}
+        self._loaded: dict[tuple[Session, int], Loaded] = {}  # by session and call, the latest last
 
     def are_waiting(self, session: Session) -> bool:
         """Return whether an earlier commit of `session` was withheld."""
         return session in self._infos
 
-    def withhold(self, session: Session, blocking: bool) -> Callable[[], None] | None:
+    def withhold(self, session: Session, call: int, blocking: bool) -> Callable[[], None] | None:
         """Keep the running commit of `session` from its listeners. Return what calls them, or None without any."""
         if self._delay is False:
             return None
@@ -63,13 +63,19 @@ class LateListeners:
         if self._delay is None:
             for listener in listeners:
                 warn_once(_full_name(listener), _DELAYED)
+        loaded = self._loaded.pop((session, call), {})
+        self._loaded[session, call] = loaded
         for instance in session:
-            _, values = self._loaded.setdefault(id(instance), (instance, {}))
+            _, values = loaded.setdefault(id(instance), (instance, {}))
             values.update(instance_dict(instance))
         return partial(self._tell, session, listeners, self._save_info(session), blocking)
 
-    def forget(self, session: Session) -> None:
-        """Note that the last commit of `session` is undone. Nothing will restore the info that it has saved."""
+    def forget(self, session: Session, call: int) -> None:
+        """Note that the commits of a call are undone. Nothing will restore the info that they have saved.
+
+        Their objects must be freed now. Otherwise they stay in the session, and collide with rows that get their ids.
+        """
+        self._loaded.pop((session, call), None)
         self._infos.pop(session, None)
         self._entries.pop(session, None)
 
@@ -108,11 +114,16 @@ class LateListeners:
 
     def _restore_objects(self) -> None:
         while self._loaded:
-            _, (instance, values) = self._loaded.popitem()
-            state = inspect(instance, raiseerr=True)
-            if state.detached:  # any other object can load its attributes again
-                for name in state.unloaded & values.keys():
-                    state.dict[name] = values[name]  # `set_committed_value` fails for a write-only relationship
+            _, loaded = self._loaded.popitem()
+            for instance, values in loaded.values():
+                _restore_values(instance, values)
+
+
+def _restore_values(instance: object, values: dict[str, object]) -> None:
+    state = inspect(instance, raiseerr=True)
+    if state.detached:  # any other object can load its attributes again
+        for name in state.unloaded & values.keys():
+            state.dict[name] = values[name]  # `set_committed_value` fails for a write-only relationship
 
 
 def _full_name(listener: Listener) -> str:

@@ -26,11 +26,13 @@ from streamfw.unit_of_work import CURRENT_UNIT, context_after_commit
 from streamfw.util.contexts import apart
 from streamfw.vocabulary.middleware import Call
 
+from .kept_sessions import KeptSessions
 from .ledger import Ledger
 from .listeners import LateListeners
 from .named_locks import NamedLocks
 from .stale import SessionUse, correct_if_stale, mark_stale, moment
 from .turns import Mutex, Reservation
+from .unflushed import UnflushedChanges
 
 __all__ = ["Scope", "current_scope", "let_take_turns"]
 
@@ -103,6 +105,7 @@ class Scope:
         self.changed_tables: set[str] = set()
         self._committed_keys: set[object] = set()
         self._sessions: WeakKeyDictionary[Session, list[SessionUse]] = WeakKeyDictionary()
+        self._kept = KeptSessions(host.dialect, unit._subscriber or "a handler", self.ledger.new_position)
         self.root_reservation = Reservation(self.blocking)
         self._first_visit = _Visit(self, self.root_reservation, -1)
         self._undone_calls: list[range] = []
@@ -134,8 +137,8 @@ class Scope:
             _VISIT.reset(token)
             if self._sessions:
                 self.watch.steps.append((None, self._mark_sessions_stale))
-            if self.guests:
-                await self._run(partial(self.dismiss, failed=not succeeded))
+            if self.guests or (self._kept and not succeeded):
+                await self._run(partial(self.dismiss, failed=False) if succeeded else self._clean_up_failure)
 
     async def _wait_for_statement(self) -> None:
         """End the scope. A task that the handler has left behind may be using the connection."""
@@ -150,6 +153,21 @@ class Scope:
             if guest.position >= since and (failed or not guest.has_written()):
                 guest.dismiss(failed)
 
+    def _clean_up_failure(self, since: int = 0) -> None:
+        self._kept.discard_changes(since)
+        self.dismiss(failed=True, since=since)
+
+    def leave_thread(self, failed: bool, since: int) -> None:
+        """End the call of a `def` handler. Middleware may yet catch its error, and commit its unflushed changes."""
+        is_called_by_middleware = self._visit().call >= 0
+        if failed and not is_called_by_middleware:
+            self._kept.discard_changes(since)
+        self.dismiss(failed, since)
+
+    def changes_in(self, session: Session) -> UnflushedChanges:
+        """Note that the running call uses a session, and return the record of its unflushed changes."""
+        return self._kept.note_use(session, self._visit().call)
+
     def use_of(self, session: Session) -> SessionUse:
         """Return the record of what the running call does with a session. Middleware can undo a single call."""
         uses = self._sessions.setdefault(session, [])
@@ -162,6 +180,7 @@ class Scope:
 
     def correct(self, session: Session) -> None:
         """Correct a session that has outlived a failed attempt."""
+        self.changes_in(session)
         correct_if_stale(session, self.began, self._sessions.setdefault(session, []))
 
     def _mark_sessions_stale(self, since: int = -1) -> None:
@@ -172,7 +191,8 @@ class Scope:
             uses = self._sessions[session]
             while uses and uses[-1].call >= since:
                 use = uses.pop()
-                self.listeners.forget(session)
+                self.listeners.forget(session, use.call)
+                self._kept.note_failure(session)
                 if session.identity_map:
                     mark_stale(session, use, _before_use_of_stale)
 
@@ -187,7 +207,7 @@ class Scope:
             await self._mutex.acquire_in_loop()
             self._mutex.release()
             self.ledger.forgive(position)
-            await self._run(partial(self.dismiss, failed=True, since=position))
+            await self._run(partial(self._clean_up_failure, since=position))
             self._mark_sessions_stale(since=position)
             self.began = moment()
 
@@ -195,7 +215,7 @@ class Scope:
 
     def tell_listeners_later(self, session: Session) -> None:
         """Turn the ``after_commit`` listeners of the running commit into a step."""
-        if (tell := self.listeners.withhold(session, self.blocking)) is None:
+        if (tell := self.listeners.withhold(session, self._visit().call, self.blocking)) is None:
             return
         context = context_after_commit()
         self.ledger.known_uses += 1

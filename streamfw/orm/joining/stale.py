@@ -7,6 +7,26 @@ loaded again when a later call first uses the session, because async code and de
 
 A blocking session is not thread-safe, and its thread may serve another message by now. So the rollback only marks it.
 A later call undoes its flushes: at its start if it runs in that thread, or else at its first use of the session.
+
+The correction is not complete, and no rule that we tried is. **Add no case to this module or to `filters`.** Programs
+must close their session in each message, and `kept_sessions` warns those that do not. These limits are known:
+
+- Objects that the failed attempt has loaded or written are loaded again, with one query each. An attribute that it has
+  loaded after an undone write is loaded once more by the next query or ``get``. Until then it is readable, but
+  ``vars()`` does not list it. After ten more such failures, async code must query such a relationship again.
+- If the attempt has deleted an object and committed, the program must fetch its row again. Collections may hold the new
+  object already, so ``in`` does not find the old one. Changes to the old object are not stored, and deleting it again
+  can raise ``InvalidRequestError``.
+- The next commit stores the unflushed changes that `unflushed` cannot discard.
+- In an async session, a written column gets its earlier value back at once, unless that value is mutable (JSON) or was
+  loaded during the failed attempt. Such values and other written attributes need a ``get`` or a query. Otherwise they
+  may have their undone value, or raise ``MissingGreenlet`` or ``DetachedInstanceError``.
+- If the session has ever loaded a relationship with a filter or ``contains_eager``, and the attempt has written to one
+  of its tables, the relationship can have the wrong members or raise ``MissingGreenlet``. It needs a query with
+  ``populate_existing``.
+- ``session.info`` keeps what the failed attempt has put there.
+- With ``expire_on_commit=False``, each message copies the values of all objects in such a session. A program that
+  caches thousands of rows should detach them with ``expunge_all()``.
 """
 
 from __future__ import annotations

@@ -1,0 +1,91 @@
+"""Follows the sessions of one message, because they may be kept for a later one, as a scoped session is.
+
+After a failure, their unflushed changes are discarded. No correction of a kept session is complete, so its next use
+gets a warning, unless the program has closed it meanwhile.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+from weakref import WeakKeyDictionary, WeakSet, ref
+
+from sqlalchemy import Dialect
+from sqlalchemy.orm import IdentityMap, Session
+
+from streamfw.brokerkit.private import sqlalchemy as private
+from streamfw.orm.escapes import warn_once
+
+from .unflushed import UnflushedChanges, end_empty_transaction, has_changes
+
+__all__ = ["KeptSessions"]
+
+_NOT_CLOSED: Final = (
+    "a joined session still has objects from a failed attempt, so their changes can be lost or stored twice. Close the "
+    "session in each message: call remove() of a scoped session, call close(), or open it in a `with` block"
+)
+
+# Closing a session replaces its identity map. So the map of a failed attempt tells whether the session is still open.
+_maps_of_failures: Final[WeakKeyDictionary[Session, ref[IdentityMap]]] = WeakKeyDictionary()
+_latest_users: Final[WeakKeyDictionary[Session, ref[KeptSessions]]] = WeakKeyDictionary()
+
+
+class KeptSessions:
+    """The sessions of one scope, also those without a connection. `where` names the subscriber."""
+
+    def __init__(self, dialect: Dialect, where: str, new_position: Callable[[], int]) -> None:
+        self._dialect = dialect
+        self._where = where
+        self._new_position = new_position
+        self._changes: WeakKeyDictionary[Session, list[UnflushedChanges]] = WeakKeyDictionary()
+        self._maps: WeakKeyDictionary[Session, ref[IdentityMap]] = WeakKeyDictionary()
+        self._with_earlier_changes: WeakSet[Session] = WeakSet()
+
+    def __bool__(self) -> bool:
+        return bool(self._changes)
+
+    def note_use(self, session: Session, call: int) -> UnflushedChanges:
+        """Return the record of what `call` changes in the session."""
+        if session not in self._changes:
+            self._note_first_use(session)
+        self._maps[session] = ref(session.identity_map)
+        _latest_users[session] = ref(self)
+
+        changes = self._changes.setdefault(session, [])
+        if not changes or changes[-1].call != call:
+            changes.append(UnflushedChanges(session, self._dialect, call, self._new_position()))
+        return changes[-1]
+
+    def _note_first_use(self, session: Session) -> None:
+        failed_map = _maps_of_failures.pop(session, None)
+        if failed_map is not None and failed_map() is session.identity_map:
+            warn_once(self._where, _NOT_CLOSED)
+        if has_changes(session):
+            self._with_earlier_changes.add(session)
+
+    def discard_changes(self, since: int) -> None:
+        """Discard what the calls have left unflushed from the position `since` on."""
+        for reference in self._changes.keyrefs():  # a copy, because a thread may still add one
+            session = reference()
+            if session is None:
+                continue
+            changes = self._changes[session]
+            while changes and changes[-1].position >= since:
+                self._discard(session, changes.pop())
+
+    def _discard(self, session: Session, changes: UnflushedChanges) -> None:
+        if not changes.has_any_of_ours(session):
+            return
+        self.note_failure(session)
+        # A thread may have taken the session to its next message. Only new objects are known to be this call's then.
+        is_unshared = _latest_users[session]() is self and not private.has_connection(session)
+        changes.expunge_new_objects(session)
+        if is_unshared:
+            changes.revert_stored_objects(session)
+            end_empty_transaction(session)
+
+    def note_failure(self, session: Session) -> None:
+        """Note that the session outlives a failed attempt, if it has objects, or may have lost earlier changes."""
+        has_objects = bool(session.identity_map) or has_changes(session)
+        if session in self._maps and (has_objects or session in self._with_earlier_changes):
+            _maps_of_failures[session] = self._maps[session]

@@ -1,0 +1,123 @@
+"""Discards the changes that a failed call has left in a session without flushing them.
+
+Such a session has no connection, so no rollback reaches it, and its next commit would store the changes. It may also
+hold changes of earlier messages, which must stay. So ``rollback()`` and ``expunge_all()`` would discard too much.
+
+A change inside a mutable value, such as JSON, stays. So does a change that no event reports: if the session still has
+changes of earlier messages, a call is noticed only when it adds an object or sends a statement.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from weakref import WeakKeyDictionary, WeakSet
+
+from sqlalchemy import Dialect
+from sqlalchemy.orm import InstanceState, LoaderCallableStatus, Session, SessionTransactionOrigin
+from sqlalchemy.orm.attributes import instance_state, set_attribute, set_committed_value
+
+from streamfw.brokerkit.private import sqlalchemy as private
+
+__all__ = ["UnflushedChanges", "end_empty_transaction", "has_changes"]
+
+_State = InstanceState[object]
+
+
+def has_changes(session: Session) -> bool:
+    """Return whether a session has changes that are not flushed."""
+    return bool(session.new or session.dirty or session.deleted)
+
+
+class UnflushedChanges:
+    """Tells the changes of one call from those that the session had before. Only objects of `dialect` count.
+
+    `call` and `position` are the ledger's positions of the call, and of its first use of the session.
+    """
+
+    def __init__(self, session: Session, dialect: Dialect, call: int, position: int) -> None:
+        self.call = call
+        self.position = position
+        self._dialect = dialect
+        self._added: WeakSet[_State] = WeakSet()
+        self._deleted_before = WeakSet(map(instance_state, session.deleted))
+        self._changed_before: WeakKeyDictionary[_State, dict[str, object]] = WeakKeyDictionary()
+        for state in map(instance_state, session.dirty):
+            self._changed_before[state] = _changed_values(state)
+
+    def note_attach(self, state: _State) -> None:
+        """Note an object that is about to enter the session. A detached one may bring earlier changes."""
+        if state.key is None:
+            self._added.add(state)
+        elif state.modified:
+            self._changed_before[state] = _changed_values(state)
+
+    def has_any_of_ours(self, session: Session) -> bool:
+        """Return whether the session has an unflushed change for the joined engine, from any call."""
+        changed = (*session.new, *session.dirty, *session.deleted)
+        return any(self._is_ours(session, instance_state(instance)) for instance in changed)
+
+    def revert_stored_objects(self, session: Session) -> None:
+        """Take back the call's deletions, and its changes of objects that have a row."""
+        for state in map(instance_state, session.deleted):
+            if state not in self._deleted_before and self._is_ours(session, state):
+                private.undelete(session, state)
+        for state in map(instance_state, session.dirty):
+            if self._is_ours(session, state):
+                _revert(session, state, self._changed_before.get(state, {}))
+
+    def expunge_new_objects(self, session: Session) -> None:
+        """Take back the call's additions."""
+        for state in list(self._added):
+            if state.pending and state.session is session and self._is_ours(session, state):
+                private.expunge_alone(session, state)
+
+    def _is_ours(self, session: Session, state: _State) -> bool:
+        """Return whether the session would write the object through the joined engine."""
+        try:
+            return session.get_bind(state.mapper).dialect is self._dialect
+        except Exception:  # A subclass may need a context that has ended. In doubt, the object is left alone.
+            return False
+
+
+def end_empty_transaction(session: Session) -> None:
+    """Let the next change begin a transaction again. Nothing else tells that a call changes an attribute."""
+    transaction = session.get_transaction()
+    if transaction is None or has_changes(session) or session.in_nested_transaction():
+        return
+    if transaction.origin is SessionTransactionOrigin.AUTOBEGIN:
+        transaction.close()
+
+
+def _changed_values(state: _State) -> dict[str, object]:
+    """Return the attributes that differ from the row. SQLAlchemy already lists one that is only about to be set."""
+    names = [name for name in state.committed_state if name in state.dict and state.attrs[name].history.has_changes()]
+    return {name: state.dict[name] for name in names}
+
+
+def _revert(session: Session, state: _State, earlier_changes: dict[str, object]) -> None:
+    for name in list(state.committed_state):
+        if name not in earlier_changes:
+            _revert_to_row(session, state, name)
+        elif name in state.mapper.column_attrs:
+            set_attribute(state.object, name, earlier_changes[name])
+    if not state.committed_state:
+        private.mark_unmodified(session, state)
+
+
+def _revert_to_row(session: Session, state: _State, name: str) -> None:
+    """Prefer the loaded value to an expiry, because async code cannot read an expired attribute."""
+    loaded = state.committed_state[name]
+    relationship = state.mapper.relationships.get(name)
+    is_collection = relationship is not None and relationship.uselist
+    if is_collection and not isinstance(loaded, list):  # it was not loaded, or is write-only
+        session.expire(state.object, [name])
+    elif not isinstance(loaded, LoaderCallableStatus):
+        set_committed_value(state.object, name, loaded)
+    elif relationship is not None or not _was_changed_in_place(state, name):
+        state.dict.pop(name, None)
+        del state.committed_state[name]
+
+
+def _was_changed_in_place(state: _State, name: str) -> bool:
+    """Return whether a column's loaded value is gone, as after a change inside JSON. It cannot be taken back."""
+    return name not in state.expired_attributes and not isinstance(state.dict.get(name), Hashable)
