@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import difflib
+import json
 import os
 import re
 import sys
@@ -40,6 +41,7 @@ _TOGETHER = 1000  # messages per call of Connection.publish
 _LARGEST = 512 * 1024 * 1024  # bytes of a body, if the broker names no limit
 Publish = Callable[[Sequence[Outgoing]], Awaitable[Sequence[PublishError | None]]]
 _LIKE_FIELDS = re.compile(rb"[\s']*([{[]|[A-Za-z_]\w*=[^=\s])")  # also name=value, but not the padding of Base64
+_NOT_JSON = "the body is published as it is, but a handler that expects JSON will make it a dead letter"
 _TOLD = 10  # refusals that are shown separately
 
 
@@ -150,16 +152,37 @@ def _is_json(body: bytes) -> bool:
 
 def _warn_of_broken_json(body: bytes) -> None:
     """Warn of a body that is meant to have fields, but is not JSON. It is no error: subscribers may take any bytes."""
+    if (encoding := _wide_encoding(body)) is not None:
+        warn(
+            f"{_NOT_JSON}: it is in {encoding}, and JSON needs UTF-8. In PowerShell, write the file with "
+            "`Set-Content -Encoding utf8` instead of `>`."
+        )
+        return
     if not _LIKE_FIELDS.match(body):
         return
     try:
         msgspec.json.decode(body, type=msgspec.Raw)
     except (msgspec.DecodeError, RecursionError) as error:
         warn(
-            f"the body is published as it is, but a handler that expects JSON will make it a dead letter: {error}. "
+            f"{_NOT_JSON}: {error}. "
             "JSON needs double quotes around names and text, and true, false and null in lower case. In a shell, "
             """write '{"id": 1}'. On Windows, or for a long body, give @FILE."""
         )
+
+
+def _wide_encoding(body: bytes) -> str | None:
+    """Return ``UTF-16`` or ``UTF-32`` if the body is JSON, or meant to have fields, in that encoding."""
+    encoding = json.detect_encoding(body)
+    if encoding.startswith("utf-8"):
+        return None
+    try:
+        as_utf8 = body.decode(encoding).encode()
+    except UnicodeError:
+        return None
+    has_bom = encoding in ("utf-16", "utf-32")  # without one, a binary number could pass for a digit
+    if _LIKE_FIELDS.match(as_utf8) or (has_bom and _is_json(as_utf8)):
+        return encoding[:6].upper()
+    return None
 
 
 def _target(message: Outgoing, place: Place, url: str | None, app: str | None) -> tuple[Broker, Waiting | None]:

@@ -68,6 +68,38 @@ async def test_a_body_that_is_nearly_json_is_published_with_a_warning(run, body,
     assert ("JSON needs double quotes" in answer.stderr) == is_broken
 
 
+@pytest.mark.parametrize(
+    ("content", "named"),
+    [
+        ('{"id": 1}\r\n'.encode("utf-16"), "UTF-16"),
+        ('\ufeff{"id": 1}'.encode("utf-16-be"), "UTF-16"),
+        ("[1]".encode("utf-16-le"), "UTF-16"),
+        ("{id: 1}".encode("utf-16"), "UTF-16"),
+        ("17\r\n".encode("utf-16"), "UTF-16"),
+        ('{"id": 1}'.encode("utf-32"), "UTF-32"),
+        ('{"id": 1}'.encode("utf-8-sig"), None),
+        ("plain text".encode("utf-16"), None),
+        (b"\xff\xfe\x00\xd8binary", None),
+        (b"\x00\x00\x00\x31", None),
+    ],
+)
+async def test_json_in_a_wide_encoding_is_published_unchanged_with_a_warning(url, run, tmp_path, content, named):
+    received = []
+
+    @subscriber("orders")
+    async def ship(body: bytes) -> None:
+        received.append(body)
+
+    (tmp_path / "order.json").write_bytes(content)
+    async with App(ship, broker=url).running():
+        answer = await run("publish", "orders", f"@{tmp_path}/order.json")
+        await eventually(lambda: received)
+    assert received == [content]
+    warning = " ".join(answer.stderr.split())
+    assert ("dead letter" in warning) == (named is not None)
+    assert (f"it is in {named}" in warning) == (named is not None)
+
+
 @pytest.mark.filterwarnings("ignore:.*orders")
 @pytest.mark.parametrize("pattern", ["orders.*", "orders.+", "orders%"])
 async def test_status_does_not_offer_to_discard_what_a_pattern_was_meant_to_get(url, run, pattern):
