@@ -92,7 +92,7 @@ def _of_transactions(one: BuiltSubscriber, app_store: str | None) -> Iterator[tu
         if plan.deduplication is None:
             words += _NO_INBOX.format(plan.database)
         yield "transactions", words
-    elif plan.settles and app_store not in (None, plan.database):
+    elif plan.settles and app_store not in (None, plan.database) and one.capabilities.settlement != "positional":
         words = f"in {plan.database!r}, not in the store: the handler's writes and the acknowledgement are one commit"
         if plan.deduplication != "inbox":
             words += "; no inbox is part of that transaction, so two messages with one id can both be handled"

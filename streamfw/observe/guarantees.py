@@ -18,6 +18,10 @@ _SETTLEMENT = {
     "repeats the messages since the last commit",
     "sent": "sent: the server does not confirm an outcome; if the connection breaks just then, the message comes again",
 }
+_OF_A_LOG: Final = (
+    "only publishes to Kafka are covered: they and the offset are one commit, so a retry repeats the writes to a "
+    "database; to cover those, give the app a store, as in App(store=..), and write transactional=True"
+)
 _OF_CAPABILITIES: Final = ("delivery", "requests", "first publish")
 UNKNOWN: Final = "unknown"
 """The sentence for a promise of a broker without a declaration."""
@@ -60,12 +64,7 @@ def guarantees(
             else "published and confirmed first, then the original is settled: a crash in between leaves both",
         ),
         ("order", _order(capabilities)),
-        (
-            "transactions",
-            "yes: with transactional=True the handler's writes and the acknowledgement are one commit"
-            if capabilities.transactions
-            else "none",
-        ),
+        ("transactions", _transactions(capabilities)),
         (
             "largest body",
             "no limit of the broker's own"
@@ -107,6 +106,14 @@ def _delays(granularity: float | None) -> str:
         return "no delayed publishing"
     unit = f"{granularity * 1000:g} ms" if granularity < 1 else f"{granularity:g} s"
     return f"never early, and late by about {unit} at most while the consumers keep up"
+
+
+def _transactions(capabilities: Capabilities) -> str:
+    if not capabilities.transactions:
+        return "none"
+    if capabilities.settlement == "positional":
+        return _OF_A_LOG
+    return "yes: with transactional=True the handler's writes and the acknowledgement are one commit"
 
 
 def _order(capabilities: Capabilities) -> str:

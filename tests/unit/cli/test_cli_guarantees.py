@@ -56,6 +56,27 @@ def test_options_have_their_sentences(module, declaration, texts):
     assert not Path("shop.db").exists()
 
 
+ON_KAFKA = """
+from streamfw import App
+
+app = App(brokers=dict(default="kafka://127.0.0.1:1", db="sqlite:///shop.db"), store={store!r})
+
+@app.subscriber("orders", transactional={transactional!r})
+async def handle(row: dict) -> None: ...
+"""
+
+
+@pytest.mark.parametrize(
+    ("store", "transactional", "covers_writes"), [(None, True, False), ("db", "default", False), ("db", True, True)]
+)
+def test_a_transaction_of_kafka_covers_only_publishes(module, store, transactional, covers_writes):
+    code, said, errors = runner()("check", module(ON_KAFKA.format(store=store, transactional=transactional)))
+    assert code == 0, errors
+    assert ("only publishes to Kafka are covered" in said) != covers_writes
+    assert ("App(store=..)" in said) != covers_writes
+    assert "writes and the acknowledgement are one commit" not in said
+
+
 @pytest.mark.parametrize(
     ("options", "text"),
     [
