@@ -24,13 +24,16 @@ __all__ = [
     "adapter",
     "classes_for_msgspec",
     "complaint",
+    "config_of",
     "dump_json",
     "dump_python",
     "find",
     "has_fields",
     "is_mark",
+    "models_in",
     "plain",
     "refuse_secrets",
+    "takes_any_input",
     "validate_part",
 ]
 
@@ -70,6 +73,30 @@ def classes_for_msgspec(annotation: object) -> list[type]:
     if (found := find(annotation)) is not None and not found.ours:
         return []
     return [part for part in _parts(annotation) if isinstance(part, type) and not _has_schema(part)]
+
+
+def models_in(annotation: object) -> list[Any]:
+    """Return the models and dataclasses of pydantic in an annotation, also those in their own fields."""
+    models: list[Any] = []
+    ahead = [annotation]
+    while ahead:
+        for part in _parts(ahead.pop()):
+            if isinstance(part, type) and hasattr(part, "__pydantic_fields__") and part not in models:
+                models.append(part)
+                ahead += [field.annotation for field in part.__pydantic_fields__.values()]
+    return models
+
+
+def config_of(model: type) -> Mapping[str, object]:
+    """Return the configuration of a model or dataclass of pydantic."""
+    return getattr(model, "model_config", None) or getattr(model, "__pydantic_config__", {})
+
+
+def takes_any_input(model: Any) -> bool:
+    """Return whether a model may fill its fields from other names: it is a root model, or has an early validator."""
+    validators = model.__pydantic_decorators__.model_validators.values()
+    has_early_validator = any(validator.info.mode != "after" for validator in validators)
+    return has_early_validator or getattr(model, "__pydantic_root_model__", False)
 
 
 def is_mark(part: Any) -> bool:

@@ -127,12 +127,9 @@ def _info(row: Any) -> object:
 
 
 def _model_fields(model: Any) -> tuple[dict[str, _Field], Wanted | None]:
-    config = getattr(model, "model_config", None) or getattr(model, "__pydantic_config__", {})
+    config = pydantic_bodies.config_of(model)
     by_name = config.get("populate_by_name") or config.get("validate_by_name")
-    # Such a model may take its fields from any column.
-    is_open = getattr(model, "__pydantic_root_model__", False) or any(
-        one.info.mode != "after" for one in model.__pydantic_decorators__.model_validators.values()
-    )
+    is_open = pydantic_bodies.takes_any_input(model)
     fields = {}
     for name, field in (getattr(model, "model_fields", None) or model.__pydantic_fields__).items():
         wanted = _classes(field.annotation)

@@ -21,6 +21,7 @@ from streamfw.vocabulary.declaration import Declaration
 
 from .ignored_constraints import ignored_constraints
 from .lost_outcomes import lost_outcomes
+from .unread_fields import unread_fields
 
 __all__ = ["handler_warnings"]
 
@@ -31,6 +32,7 @@ def handler_warnings(d: Declaration, compiled: Compiled, transaction: Transactio
         *lost_outcomes(d.handler, d.publishes is not None),
         *_skipped_decorator(d.handler),
         *ignored_constraints(d.handler, compiled),
+        *unread_fields(compiled.body),
         *_async_rules(d),
         *_rules_that_discard_batches(d, transaction),
         *_catch_all_without_letters(d),

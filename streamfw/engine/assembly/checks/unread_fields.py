@@ -1,0 +1,47 @@
+"""Finds the fields that a pydantic model writes under a name that it does not read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from streamfw.codec.pydantic_bodies import config_of, models_in, takes_any_input
+
+if TYPE_CHECKING:
+    from pydantic.fields import FieldInfo
+
+__all__ = ["unread_fields"]
+
+
+def unread_fields(body: object) -> Iterator[str]:
+    """Yield a warning for each such field in the annotation of a body. A publish writes the fields by alias."""
+    for model in models_in(body):
+        if takes_any_input(model) or model.__pydantic_decorators__.model_serializers:
+            continue  # its own code may rename the fields
+        config = config_of(model)
+        by_alias = config.get("validate_by_alias") is not False
+        by_name = bool(config.get("populate_by_name") or config.get("validate_by_name") or not by_alias)
+        for name, field in model.__pydantic_fields__.items():
+            written = field.serialization_alias or name
+            read = _aliases_of(field) if by_alias else []
+            if by_name or not read:
+                read.append([name])
+            if [written] in read or field.exclude or field.init is False:
+                continue
+            result = "the message becomes a dead letter" if field.is_required() else "the default arrives instead"
+            remedy = f"write alias={written!r}, or add {written!r} to validation_alias=AliasChoices(..)"
+            if written == name:
+                remedy = "set populate_by_name=True, or write alias= instead of validation_alias="
+            yield (
+                f"{model.__name__} publishes its field {name!r} as {written!r}, but does not read that name, so "
+                f"{result}: {remedy}"
+            )
+
+
+def _aliases_of(field: FieldInfo) -> list[list[object]]:
+    """Return the paths at which a field is read. A plain alias is a path of one name."""
+    alias = field.validation_alias
+    if alias is None:
+        return []
+    choices = getattr(alias, "choices", [alias])
+    return [getattr(choice, "path", [choice]) for choice in choices]
