@@ -29,6 +29,7 @@ from streamfw.util.lazy_text import is_lazy_text, text_of
 
 from . import pydantic_bodies
 from .framing import framing_of
+from .frozen_time import decode_date, is_date_class, real_date
 from .twice import encoded_twice
 
 __all__ = ["Codec", "JsonCodec", "KeyedDecoder", "MsgpackCodec", "RawCodec", "decoded", "undecoded", "without_bom"]
@@ -171,7 +172,8 @@ def _decoder(
     make: Callable[..., Any], annotation: Any, found: pydantic_bodies.Found | None, form: str
 ) -> Callable[[bytes], Any]:
     """Return a decoder of msgspec. `found` are the parts that pydantic validates."""
-    decoder = make(annotation) if found is None else make(annotation, dec_hook=pydantic_bodies.validate_part(found))
+    # Also without freezegun, because msgspec remembers the annotations of a class as it first saw them.
+    decoder = make(annotation, dec_hook=decode_date if found is None else pydantic_bodies.validate_part(found))
     _refuse_strangers(annotation, form, () if found is None else found.types)
     decode: Callable[[bytes], Any] = decoder.decode
     return decode
@@ -195,7 +197,7 @@ def encoding_mistake(codec: Codec, kinds: Sequence[Any]) -> str | None:
 
 def _refuse_strangers(annotation: Any, form: str, known: Collection[Any] = ()) -> None:
     """Raise `TypeError` if `annotation` contains a type that no body can become. A hook creates those in `known`."""
-    if strangers := [kind for kind in _strangers(annotation) if kind not in known]:
+    if strangers := [kind for kind in _strangers(annotation) if kind not in known and not is_date_class(kind)]:
         names = ", ".join(getattr(kind, "__qualname__", repr(kind)) for kind in strangers)
         raise TypeError(f"{form} has nothing that becomes {names}")
 
@@ -256,6 +258,8 @@ def _inside_json(value: Any) -> Any:
     """Encode a value inside another one that msgspec does not know. It may be one of pydantic."""
     if isinstance(value, str):
         return _exact(value)
+    if (date := real_date(value)) is not None:
+        return date
     encode = _json[type(value)]
     if encode is _encode_json:
         return text_of(value)
@@ -281,6 +285,8 @@ def _inside_msgpack(value: Any) -> Any:
         return _exact(value)
     if is_lazy_text(value):
         return text_of(value)
+    if (date := real_date(value)) is not None:
+        return date
     kind = type(value)
     return msgspec.Raw(_msgpack[kind](value)) if pydantic_bodies.has_fields(kind) else pydantic_bodies.plain(value)
 

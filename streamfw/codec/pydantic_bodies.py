@@ -16,6 +16,8 @@ import msgspec
 
 from streamfw.util.lazy_text import text_of
 
+from .frozen_time import decode_date, is_date_class
+
 if typing.TYPE_CHECKING:
     from pydantic import TypeAdapter
 
@@ -180,6 +182,8 @@ def validate_part(found: Found) -> Callable[[type, Any], Any]:
 
     def validate(kind: type, value: Any) -> Any:
         if kind not in adapters:
+            if is_date_class(kind):
+                return decode_date(kind, value)
             raise TypeError(f"nothing becomes {_name(kind)}")
         # MessagePack and JSON have fewer types than Python. A strict model could not have a UUID, so it is read
         # leniently.

@@ -32,6 +32,7 @@ import msgspec
 from streamfw.change import Change
 
 from . import pydantic_bodies
+from .frozen_time import current_class, decode_date
 from .type_hints import without_none
 
 __all__ = ["ANY", "RowType", "Wanted", "decimal_of", "json_value", "number_value", "takes_text"]
@@ -73,7 +74,7 @@ class RowType:
         if found is not None and not found.ours:
             self.build = partial(pydantic_bodies.adapter(row).validate_python, strict=False)
         else:
-            hook = None if found is None else pydantic_bodies.validate_part(found)
+            hook = decode_date if found is None else pydantic_bodies.validate_part(found)
             self.build = lambda values: msgspec.convert(values, row, strict=False, dec_hook=hook)
 
     def wanted(self, column: str) -> Wanted | None:
@@ -185,7 +186,7 @@ def _classes(annotation: Any, depth: int = 0) -> Wanted:
         return inner | {list}
     if kind.__module__ == "pydantic.types" and kind.__name__.endswith(("Date", "Datetime")):  # such as PastDate
         return frozenset({dt.date if kind.__name__.endswith("Date") else dt.datetime})
-    return frozenset({kind})
+    return frozenset({current_class(kind)})
 
 
 def decimal_of(text: str) -> Decimal:

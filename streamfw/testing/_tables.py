@@ -13,12 +13,13 @@ from streamfw.brokerkit.own_tables.decoding import RowBodies
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.brokerkit.own_tables.publishing import fields_of
 from streamfw.brokerkit.own_tables.routes import TableRoutes
+from streamfw.codec.frozen_time import encode_date
 from streamfw.codec.row_types import ANY
 from streamfw.message import Outgoing
 
 __all__ = ["MemoryRows"]
 
-_encode = msgspec.json.Encoder(decimal_format="number").encode
+_encode = msgspec.json.Encoder(decimal_format="number", enc_hook=encode_date).encode
 
 
 class MemoryRows:

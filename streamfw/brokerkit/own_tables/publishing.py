@@ -14,6 +14,7 @@ import msgspec
 from streamfw.brokerkit import header_column
 from streamfw.brokerkit.option_errors import near
 from streamfw.codec import JsonCodec, pydantic_bodies
+from streamfw.codec.frozen_time import decode_date
 from streamfw.codec.row_types import json_value
 from streamfw.errors import Rejected
 from streamfw.message import CONTENT_TYPE, DUE, EXPIRES, SEND, STAMP, TOMBSTONE, Outgoing
@@ -146,7 +147,7 @@ def without_years(duration: str) -> str:
 def _seconds(text: str) -> int | str:
     """Return a time as seconds since 1970. The table judges any other text."""
     try:
-        time = msgspec.convert(text, datetime)
+        time = msgspec.convert(text, datetime, dec_hook=decode_date)
     except msgspec.ValidationError:
         return text
     return math.ceil(time.replace(tzinfo=time.tzinfo or UTC).timestamp())

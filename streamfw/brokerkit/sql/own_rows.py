@@ -28,6 +28,7 @@ from streamfw.brokerkit.own_tables.rows import (
     recoveries,
 )
 from streamfw.brokerkit.own_tables.rules import check_lost_columns
+from streamfw.codec.frozen_time import encode_date
 from streamfw.errors import BrokerError, BrokerRefused, UnknownRefusal
 from streamfw.message import Outgoing
 from streamfw.outcome import ACK, DeadLetter
@@ -83,7 +84,7 @@ def _row_json(layout: OwnLayout, row: Mapping[str, object]) -> bytes:
     columns, fields = layout.columns, {}
     for name, wanted in layout.body.items():
         fields[name] = columns[name].plain(row[name], wanted) if name in columns else queried_value(row[name], wanted)
-    return msgspec.json.encode(fields)
+    return msgspec.json.encode(fields, enc_hook=encode_date)
 
 
 def messages_of(layout: Layout, records: Sequence[Record], name: str, claim: Claim) -> list[TableRow]:

@@ -7,6 +7,7 @@ from typing import Annotated, Any, get_args
 
 import msgspec
 
+from streamfw.codec.frozen_time import decode_date
 from streamfw.codec.pydantic_bodies import adapter, complaint, find, is_mark
 from streamfw.errors import ArgumentError
 from streamfw.message import Headers
@@ -33,7 +34,7 @@ def header_getter(
         convert = lambda headers: headers.raw(name)  # noqa: E731
     elif kinds != {str}:
         convert = _by_pydantic(name, kind) or (
-            lambda headers: msgspec.convert(_text(headers, name), kind, strict=False)
+            lambda headers: msgspec.convert(_text(headers, name), kind, strict=False, dec_hook=decode_date)
         )
 
     def get(headers: Headers) -> Any:

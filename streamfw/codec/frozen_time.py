@@ -1,0 +1,54 @@
+"""Dates under freezegun, which replaces `date` and `datetime` by subclasses in every module. msgspec knows only the
+real classes."""
+
+from __future__ import annotations
+
+import datetime as dt
+
+import msgspec
+
+__all__ = ["current_class", "decode_date", "encode_date", "is_date_class", "real_date"]
+
+
+def _real_class(kind: type) -> type:
+    """Return the class that a fake of freezegun stands for, and any other class as it is."""
+    return kind.__mro__[1] if getattr(kind, "__module__", None) == "freezegun.api" else kind
+
+
+def is_date_class(kind: type) -> bool:
+    """Return whether this is `date` or `datetime`, real or fake."""
+    return _real_class(kind) in (_real_class(dt.date), _real_class(dt.datetime))
+
+
+def current_class(kind: type) -> type:
+    """Return the class that the name of a date class has now, real or fake, and any other class as it is."""
+    return getattr(dt, _real_class(kind).__name__) if is_date_class(kind) else kind
+
+
+def real_date(value: object) -> dt.date | None:
+    """Return a fake date or datetime as a real one. None for any other value."""
+    real = _real_class(type(value))
+    if real is type(value) or not issubclass(real, dt.date):
+        return None
+    if issubclass(real, dt.datetime) and isinstance(value, dt.datetime):
+        return real.combine(value, value.timetz())
+    assert isinstance(value, dt.date)
+    return real(value.year, value.month, value.day)
+
+
+def encode_date(value: object) -> dt.date:
+    """Return a fake as a real date. It is an `enc_hook`, so it raises `TypeError` for any other value."""
+    if (date := real_date(value)) is None:
+        raise TypeError(f"a {type(value).__name__} has no encoding")
+    return date
+
+
+def decode_date(kind: type, value: object) -> object:
+    """Decode a value whose annotation is a fake. It is a `dec_hook`, so msgspec refuses any other value that it
+    returns unchanged."""
+    if not is_date_class(kind):
+        return value
+    try:
+        return msgspec.convert(value, _real_class(kind))
+    except msgspec.ValidationError as error:
+        raise ValueError(str(error)) from None  # msgspec adds the place
