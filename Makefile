@@ -85,10 +85,11 @@ WITH_DJANGO := tests/django tests/generated/test_django_tasks.py tests/transacti
 NO_BROWSER := --ignore tests/django/test_admin_in_a_browser.py
 NEWEST := .cache/newest/bin/python
 
-# Django's tests on the newest Django and the newest Python that can be installed, or on NEWEST_PYTHON.
+# Django's tests, and those of annotations, on the newest Django and the newest Python that can be installed, or on
+# NEWEST_PYTHON.
 django: .venv/.test $(NEEDS_postgres) $(NEEDS_mysql) $(NEEDS_redis)
 	scripts/other-venv newest
-	$(NEWEST) $(PYTEST) $(TEST_ALL) -k django $(WITH_DJANGO) $(NO_BROWSER) $(ARGS)
+	$(NEWEST) $(PYTEST) $(TEST_ALL) -k 'django or test_annotations.py' $(WITH_DJANGO) tests/unit/test_annotations.py $(NO_BROWSER) $(ARGS)
 	@echo "passed on $$($(NEWEST) --version) with Django $$($(NEWEST) -m django --version)"
 
 # Django's matrix, the core and SQLite on that Python. Then a slice of the tests on conda-forge's servers, and on a current NATS.

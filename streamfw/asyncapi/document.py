@@ -9,7 +9,7 @@ import inspect
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Annotated, Any, Final, Literal, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Final, Literal, get_args, get_origin
 
 import msgspec
 
@@ -24,6 +24,7 @@ from streamfw.engine.assembly.compiled import Compiled, Handler
 from streamfw.message import CORRELATION_ID, REPLY_TO, Message
 from streamfw.outbox.relay import Relay
 from streamfw.util.functions import function_of
+from streamfw.util.signatures import hints_of, signature_of
 from streamfw.vocabulary.cases import OTHERWISE
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.parameters import Header
@@ -250,9 +251,9 @@ def _header_of_case(d: Declaration) -> Iterator[tuple[str, object, bool]]:
 
 def _headers(handler: Callable[..., object]) -> Iterator[tuple[str, object, bool]]:
     """Yield the name and annotation of each header that a handler takes, and whether it is required."""
-    hints = get_type_hints(function_of(handler), include_extras=True)
+    hints = hints_of(function_of(handler))
     given = handler.keywords if isinstance(handler, partial) else {}
-    for name, parameter in inspect.signature(handler).parameters.items():
+    for name, parameter in signature_of(handler).parameters.items():
         for part in () if name in given else parts_of(hints.get(name)):
             for marker in get_args(part)[1:] if get_origin(part) is Annotated else ():
                 if isinstance(marker, Header):

@@ -13,6 +13,7 @@ from typing import Final, TypeAlias
 
 from streamfw.errors import BrokerUnavailable
 from streamfw.util.daemon_thread import in_daemon_thread
+from streamfw.util.signatures import signature_of
 
 from .urls import tls_context
 
@@ -116,7 +117,7 @@ class Secret:
 
 def _needs_no_arguments(function: Callable[[], object]) -> bool:
     try:
-        inspect.signature(function).bind()
+        signature_of(function).bind()
     except TypeError:
         return False
     except ValueError:  # a built-in without a signature

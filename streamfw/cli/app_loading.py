@@ -22,6 +22,7 @@ from streamfw.config.reading import CONFIG
 from streamfw.errors import StreamError
 from streamfw.errors.task_methods import explain_task_method
 from streamfw.util.django_setup import VARIABLE, has_tasks, set_up_django, task_aliases
+from streamfw.util.signatures import signature_of
 from streamfw.vocabulary.declaration import declarations
 
 from .output import CommandError
@@ -186,9 +187,7 @@ def _attribute(module_name: str, module: ModuleType, attribute: str) -> App:
 
 def _made(target: str, factory: Callable[[], object]) -> object:
     """Call a function that creates the app."""
-    named = [
-        p for p in inspect.signature(factory).parameters.values() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)
-    ]
+    named = [p for p in signature_of(factory).parameters.values() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
     required = [p.name for p in named if p.default is p.empty]
     if required:
         raise CommandError(f"{target} needs arguments ({', '.join(required)}), so it cannot create the app")

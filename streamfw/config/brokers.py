@@ -19,6 +19,7 @@ from streamfw.broker import Broker
 from streamfw.brokerkit.option_errors import WrongOptions, near
 from streamfw.brokerkit.spelling import clean_url, unwrapped
 from streamfw.errors import ConfigError, StreamError, redact
+from streamfw.util.signatures import signature_of
 
 from .conversion import converted, takes_function
 
@@ -178,7 +179,7 @@ def _options_of(factory: Any) -> dict[str, Any]:
         hints = typing.get_type_hints(made)
     except Exception:  # annotations for type checkers only; the constructor checks
         hints = {}
-    parameters = inspect.signature(made).parameters.values()
+    parameters = signature_of(made).parameters.values()
     return {p.name: hints.get(p.name, Any) for p in parameters if p.kind is p.KEYWORD_ONLY}
 
 

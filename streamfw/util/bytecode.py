@@ -13,6 +13,8 @@ from itertools import pairwise
 from types import CodeType, FunctionType
 from typing import Any, Final
 
+from streamfw.util.signatures import signature_of
+
 from .functions import function_of
 
 __all__ = ["drops_results", "may_not_await_second_argument", "may_return_a_value", "returns_only_none", "span_of"]
@@ -27,7 +29,7 @@ def may_not_await_second_argument(function: Callable[..., Any]) -> bool:
     if (code := _async_code(function)) is None:
         return False
     try:
-        names = list(inspect.signature(function).parameters)
+        names = list(signature_of(function).parameters)
     except (TypeError, ValueError, NameError):  # The signature cannot be read.
         return False
     return len(names) > 1 and _has_loose_call(code, names[1])

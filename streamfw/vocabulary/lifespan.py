@@ -9,6 +9,8 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, TypeAlias
 
+from streamfw.util.signatures import signature_of
+
 __all__ = ["Lifespan", "find_state", "lifespan_mistakes", "may_yield", "open_lifespan", "state_type"]
 
 Lifespan: TypeAlias = "Callable[..., AsyncIterator[Any] | AbstractAsyncContextManager[Any]]"
@@ -30,7 +32,7 @@ def lifespan_mistakes(lifespan: object) -> Iterator[tuple[str, str]]:
 def _required(lifespan: Callable[..., Any]) -> list[str]:
     """Return the required parameters: none, or one for the app."""
     try:
-        parameters = inspect.signature(lifespan).parameters.values()
+        parameters = signature_of(lifespan).parameters.values()
     except ValueError:  # it has no signature
         return []
     return [p.name for p in parameters if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]

@@ -29,6 +29,7 @@ from streamfw.message import Message
 from streamfw.orm.base import on_loan
 from streamfw.util.advice import as_seconds
 from streamfw.util.functions import Place, is_async, place_of
+from streamfw.util.signatures import signature_of
 from streamfw.vocabulary.declaration import Declaration
 
 from .compiled import Compiled
@@ -136,7 +137,7 @@ def run_elsewhere(offload: Offload, d: Declaration, codec: Codec, compiled: Comp
 
 def _target_of(d: Declaration, codec: Codec, compiled: Compiled) -> Target:
     raw, position = compiled.raw_body, None
-    if raw is not None and inspect.signature(d.handler).parameters[raw].kind is not inspect.Parameter.KEYWORD_ONLY:
+    if raw is not None and signature_of(d.handler).parameters[raw].kind is not inspect.Parameter.KEYWORD_ONLY:
         position = list(compiled.arguments).index(raw)
     return Target(
         where=d.where,

@@ -7,7 +7,6 @@
 from __future__ import annotations
 
 import inspect
-import typing
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -21,6 +20,7 @@ from streamfw.engine.assembly.parameters.provider_arguments import Providers, re
 from streamfw.engine.assembly.parameters.providers import dependency_in
 from streamfw.outcome import Outcome
 from streamfw.util.functions import Place, function_of
+from streamfw.util.signatures import hints_of, undefined_in
 
 from .body_decoding import DecoderOfSource, body_decoding
 from .call_source import generate_call
@@ -127,7 +127,9 @@ def _depends_as_body(reader: ParameterReader, tried: ParameterReader) -> Paramet
 def returned(handler: Callable[..., Any]) -> tuple[Any, ...]:
     """Return the types in a handler's return annotation, except outcomes. A missing annotation counts as `Any`."""
     try:
-        returns = typing.get_type_hints(function_of(handler), include_extras=True).get("return", Any)
+        returns = hints_of(function_of(handler)).get("return", Any)
     except Exception:  # The reader of the parameters reports annotations that cannot be evaluated.
+        return (Any,)
+    if undefined_in(returns):
         return (Any,)
     return tuple(part for part in parts_of(returns) if not (isinstance(part, type) and issubclass(part, Outcome)))

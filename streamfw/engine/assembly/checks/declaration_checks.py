@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
@@ -17,6 +16,7 @@ from streamfw.outcome import Backoff, DeadLetter, Drop, Outcome
 from streamfw.util.advice import FOR_TIME_ZONES, as_attempts, as_seconds
 from streamfw.util.bytecode import returns_only_none
 from streamfw.util.functions import name_of
+from streamfw.util.signatures import signature_of
 from streamfw.vocabulary.declaration import Batch, Declaration, SharedCommit, SubscriberOptions
 
 __all__ = ["call_mistakes", "codec_mistake", "middleware_mistakes", "option_mistakes"]
@@ -236,14 +236,14 @@ def _takes_call_next_first(layer: Any) -> bool:
     """Return whether middleware has its parameters in the order of FastStream. An adapter's own order counts, not that
     of the function that it wraps."""
     try:
-        return next(iter(inspect.signature(layer, follow_wrapped=False).parameters), None) == "call_next"
+        return next(iter(signature_of(layer, follow_wrapped=False).parameters), None) == "call_next"
     except ValueError:  # it has no signature
         return False
 
 
 def _takes_two(layer: Any) -> bool:
     try:
-        inspect.signature(layer).bind(None, None)
+        signature_of(layer).bind(None, None)
     except TypeError:
         return False
     except ValueError:  # it has no signature

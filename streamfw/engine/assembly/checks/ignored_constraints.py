@@ -7,20 +7,20 @@ would become dead letters.
 from __future__ import annotations
 
 import dataclasses
-import inspect
 from collections.abc import Callable, Iterator
 
 import msgspec
 
 from streamfw.codec.pydantic_bodies import classes_for_msgspec, is_mark
 from streamfw.engine.assembly.compiled import Compiled
+from streamfw.util.signatures import signature_of
 
 __all__ = ["ignored_constraints"]
 
 
 def ignored_constraints(handler: Callable[..., object], compiled: Compiled) -> Iterator[str]:
     """Yield a warning for each such parameter of a handler, and for each such field of its body."""
-    for name, parameter in inspect.signature(handler).parameters.items():
+    for name, parameter in signature_of(handler).parameters.items():
         if name in compiled.arguments and _is_constraint(parameter.default):
             mark = "msgspec.Meta" if isinstance(parameter.default, msgspec.Meta) else "Field"
             yield _warning(f"parameter {name!r}", name, mark)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Iterator
 
 from streamfw.engine.assembly.findings import Findings
 from streamfw.features.scheduling.schedule import Schedule
 from streamfw.util.functions import is_async, location_of, name_of
+from streamfw.util.signatures import signature_of
 from streamfw.util.wildcards import looks_like_pattern
 from streamfw.vocabulary.cases import OTHERWISE, Case, Cases, is_outcome
 from streamfw.vocabulary.declaration import CaseOptions, Declaration, SubscriberOptions
@@ -59,7 +59,7 @@ def _can_choose(by: object) -> bool:
     if not callable(by) or isinstance(by, type) or is_async(by):
         return False
     try:
-        inspect.signature(by).bind(None)
+        signature_of(by).bind(None)
     except TypeError:
         return False
     except ValueError:  # It has no signature, like `operator.attrgetter`.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import inspect
 import math
 import types
 import typing
@@ -23,6 +22,7 @@ from streamfw.jobs.progress import PROGRESS, Progress
 from streamfw.message import Message
 from streamfw.orm.base import Orm
 from streamfw.util.functions import Place, function_of
+from streamfw.util.signatures import hints_of, signature_of, undefined_in
 from streamfw.vocabulary.cases import IN_SWITCHES
 from streamfw.vocabulary.declaration import ATTRIBUTE
 from streamfw.vocabulary.parameters import (
@@ -149,7 +149,7 @@ class ParameterReader:
         """Pass the body to a parameter of the handler that was read earlier and has no argument yet."""
         self.decode_body_as(name, hint)
         self.fill(name, BODY)
-        order = inspect.signature(self.handler).parameters
+        order = signature_of(self.handler).parameters
         self.arguments = {one: self.arguments[one] for one in order if one in self.arguments}
 
     def refuse_further_bodies(self) -> None:
@@ -197,19 +197,34 @@ class ParameterReader:
 
     def _parameters(self) -> list[tuple[Parameter, Any]]:
         """Return the parameters with their evaluated annotations, except those that a `functools.partial` fills."""
+        given = self.handler.keywords if isinstance(self.handler, functools.partial) else {}
         try:
-            hints = typing.get_type_hints(function_of(self.handler), include_extras=True)
+            hints = hints_of(function_of(self.handler))
+            parameters = [one for one in signature_of(self.handler).parameters.values() if one.name not in given]
+            for parameter in parameters:
+                self._require_type(parameter, hints.get(parameter.name))
         except Exception as error:  # Evaluating an annotation may raise anything.
             # Some of FastStream's own annotations cannot be evaluated here, and those have a more helpful error.
-            for one in inspect.signature(self.handler).parameters.values():
+            for one in signature_of(self.handler).parameters.values():
                 if (mistake := faststream_mistake(one.name, one.annotation, one.default)) is not None:
                     self.error(mistake)
             if not self.errors:
-                self.error(f"its annotations cannot be evaluated: {error!r}; are the names importable in its module?")
+                self.error(
+                    f"its annotations cannot be evaluated: {error!r}; are the names importable in its module? "
+                    "Import them outside of `if TYPE_CHECKING:`"
+                )
             return []
-        given = self.handler.keywords if isinstance(self.handler, functools.partial) else {}
-        parameters = inspect.signature(self.handler).parameters.values()
-        return [(one, hints.get(one.name, one.annotation)) for one in parameters if one.name not in given]
+        return [(parameter, hints.get(parameter.name, parameter.annotation)) for parameter in parameters]
+
+    def _require_type(self, parameter: Parameter, hint: object) -> None:
+        """Raise `NameError` if an annotation has an undefined name, unless a provider supplies the value anyway."""
+        undefined = undefined_in(hint)
+        if undefined is None:
+            return
+        # The type might be that of a session. The transaction supplies that, and not the provider in the default.
+        marker = dependency_in(hint, None if self.transactional else parameter.default)
+        if marker is None or marker.dependency is None or undefined_in(marker.dependency):
+            raise NameError(f"name {undefined!r} is not defined")
 
     def _read_own(self, parameter: Parameter, hint: Any) -> None:
         """Read a parameter of the handler itself. Without a marker, it takes the body."""

@@ -27,6 +27,7 @@ from streamfw.brokerkit.store.host import in_handler_thread
 from streamfw.engine.runtime.calling.second_look import look, look_from_thread
 from streamfw.outcome.asking import in_providers
 from streamfw.util.functions import function_of, is_async
+from streamfw.util.signatures import signature_of
 
 from .providers import Fresh, Provider
 
@@ -69,7 +70,7 @@ def provided(handler: Callable[..., Any], needs: Mapping[str, Provider]) -> Call
         await scope.enter_async_context(run.inner)
         return await in_providers(scope, lambda _: model.asolve(run=run, stack=run.outer, cache_dependencies={}))
 
-    own = set(inspect.signature(handler).parameters)
+    own = set(signature_of(handler).parameters)
     validates = any(_is_validated(one) for need in needs.values() for one in need.walk())
     serializer = SerializerCls if validates else None
     root = stand_in(needs, invoke)

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from streamfw.codec.type_hints import unmarked
 from streamfw.util.functions import function_of, name_of
+from streamfw.util.signatures import signature_of
 
 __all__ = ["OVERRIDES", "Fresh", "Provider", "dependency_in", "marker_in"]
 
@@ -64,7 +65,7 @@ class Provider:
         self.needs: dict[str, Provider] = {}
         self.asks: list[tuple[inspect.Parameter, Any]] = []
         self.values: dict[str, str] = {}
-        for parameter in inspect.signature(typing.get_origin(self.call) or self.call).parameters.values():
+        for parameter in signature_of(typing.get_origin(self.call) or self.call).parameters.values():
             hint = self._evaluated(parameter.annotation)
             if (inner := dependency_in(hint, parameter.default)) is not None:
                 self.needs[parameter.name] = Provider(inner, hint)
@@ -77,7 +78,8 @@ class Provider:
         names = vars(sys.modules.get(function.__module__, sys))
         if isinstance(function, type):  # it may inherit its constructor from another module
             init = inspect.unwrap(inspect.getattr_static(function, "__init__"))
-            if any(one is annotation for one in getattr(init, "__annotations__", {}).values()):
+            parameters = signature_of(init).parameters.values() if inspect.isfunction(init) else ()
+            if any(parameter.annotation is annotation for parameter in parameters):
                 names = names | init.__globals__
         with suppress(NameError):
             holder = SimpleNamespace(__annotations__={"it": annotation})

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import types
 import typing
 from contextlib import suppress
@@ -10,6 +9,7 @@ from functools import partial
 from typing import Annotated, get_args, get_origin
 
 from streamfw.util.functions import function_of
+from streamfw.util.signatures import hints_of, signature_of
 from streamfw.vocabulary.declaration import Declaration
 from streamfw.vocabulary.parameters import UnitConnection
 
@@ -56,8 +56,8 @@ def sessions_of(d: Declaration) -> list[type]:
 def needs_transaction(d: Declaration) -> bool:
     """Return whether a handler has a required parameter that only a transaction can fill."""
     with suppress(Exception):  # reported with the parameters
-        hints = typing.get_type_hints(function_of(d.handler), include_extras=True)
-        for name, parameter in inspect.signature(d.handler).parameters.items():
+        hints = hints_of(function_of(d.handler))
+        for name, parameter in signature_of(d.handler).parameters.items():
             hint = hints.get(name)
             is_required = parameter.default is parameter.empty and _required(hint) is hint
             if is_required and (session_in(hint) or any(map(_marks_unit, get_args(hint)))):
@@ -73,9 +73,9 @@ def _asked_by(d: Declaration) -> list[object]:
     given = ("return", *(d.handler.keywords if isinstance(d.handler, partial) else ()))
     asked: list[object] = []
     with suppress(Exception):  # reported with the parameters
-        hints = typing.get_type_hints(function_of(d.handler), include_extras=True)
+        hints = hints_of(function_of(d.handler))
         asked += [hint for name, hint in hints.items() if name not in given]
-        uses = [(hints.get(name), one.default) for name, one in inspect.signature(d.handler).parameters.items()]
+        uses = [(hints.get(name), one.default) for name, one in signature_of(d.handler).parameters.items()]
         for hint, default in (*uses, *((one, one) for one in d.dependencies or ())):
             if not session_in(hint) and (marker := dependency_in(hint, default)) is not None:
                 asked += [wanted for one in Provider(marker, hint).walk() for _, wanted in one.asks]

@@ -41,6 +41,7 @@ from streamfw.outcome import Outcome
 from streamfw.util import handler_process
 from streamfw.util.django_setup import set_up_django
 from streamfw.util.forks import reset_in_forks
+from streamfw.util.signatures import hints_of
 
 from .around import around_call
 from .target import Target
@@ -210,7 +211,7 @@ def _function(target: Target) -> Callable[..., Any]:
     body, position, codec = target.body, target.position, target.codec
     if body is None or codec is None:
         return typing.cast(Callable[..., Any], function)
-    hint = typing.get_type_hints(function, include_extras=True)[body]
+    hint = hints_of(function)[body]
     decode = codec.decoder(hint)
 
     def decode_and_call(*args: Any, **kwargs: Any) -> Any:

@@ -14,6 +14,7 @@ from string import Formatter
 from typing import Any, Final
 
 from streamfw.util.near import near
+from streamfw.util.signatures import signature_of
 
 from .api import Task
 
@@ -53,7 +54,7 @@ def field_mistakes(task: Task, options: Mapping[str, Any]) -> Iterator[tuple[str
 
 
 def _signature(task: Task) -> inspect.Signature:
-    signature = inspect.signature(task.func)
+    signature = signature_of(task.func)
     if task.takes_context:
         return signature.replace(parameters=list(signature.parameters.values())[1:])
     return signature

@@ -1,0 +1,43 @@
+"""Reads the signatures and annotations of users' functions.
+
+Python 3.14 evaluates annotations when they are read (PEP 649), so a name that is imported only under ``TYPE_CHECKING``
+would raise `NameError` in `inspect.signature`. Here such a name becomes a `ForwardRef`.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import typing
+from collections.abc import Callable
+from typing import Any
+
+if sys.version_info >= (3, 14):
+    from annotationlib import Format
+
+__all__ = ["hints_of", "signature_of", "undefined_in"]
+
+
+def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Return the signature. Raises what `inspect.signature` raises, except `NameError`."""
+    if sys.version_info >= (3, 14):
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function, follow_wrapped=follow_wrapped)
+
+
+def hints_of(function: Callable[..., object]) -> dict[str, Any]:
+    """Return the evaluated annotations, with the markers of `Annotated`. Evaluating may raise anything, and before
+    Python 3.14 also `NameError`."""
+    if sys.version_info >= (3, 14):
+        return typing.get_type_hints(function, include_extras=True, format=Format.FORWARDREF)
+    return typing.get_type_hints(function, include_extras=True)
+
+
+def undefined_in(hint: object) -> str | None:
+    """Return the first part of an annotation that `hints_of` could not evaluate, or None."""
+    if isinstance(hint, typing.ForwardRef):
+        return hint.__forward_arg__
+    for part in typing.get_args(hint):
+        if (undefined := undefined_in(part)) is not None:
+            return undefined
+    return None
