@@ -4,6 +4,9 @@ While a test app runs under Django's tests, the publishes of every app go to the
 the broker that stands for the same database or server, or else to the broker with the same name. A test app replaces
 only the servers that its own app names. A `SyncTestApp` also replaces another app's server if both apps give their
 brokers the same name. The records of jobs stay readable after the test app has ended, except with ``live=True``.
+
+Outside Django's tests, a `TestApp` takes only the publishes of its *namesakes*: the apps with the same name that have
+no handlers and do not run, such as that of a service's web process.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from pkgutil import resolve_name
 from typing import ClassVar, Protocol, TypeVar
+from weakref import WeakSet
 
 from streamfw.broker import Broker
 from streamfw.brokerkit.private.django import under_django_tests
@@ -45,11 +49,13 @@ class Seam:
     - `hosts`: the number of test apps that take the publishes of other apps.
     - `noticed`: the last answer of `under_django_tests`.
     - `overrides`: how often a test has changed the settings that all apps read.
+    - `with_publishers`: the apps that were given a `Publisher`, whose publishes do not pass the app.
     """
 
     hosts: ClassVar[int] = 0
     noticed: ClassVar[bool] = False
     overrides: ClassVar[int] = 0
+    with_publishers: ClassVar[WeakSet[object]] = WeakSet()
 
 
 def current_sandbox() -> Sandbox | None:

@@ -1,7 +1,8 @@
-"""Where messages go under Django's tests, and while a blocking test app runs.
+"""Where messages go under Django's tests, and while a test app runs.
 
 - Inside a test app, all apps publish to its brokers: to the one in the same place, otherwise to that of the name.
-  A `TestApp` leaves alone a server that its own app does not name.
+  A `TestApp` leaves alone a server that its own app does not name. Outside Django's tests, it takes only the
+  publishes of its namesakes.
 - Outside, a broker in one of Django's real databases is memory of the process, which nobody reads.
 - An app that the test runs itself has memory of its own in the place of such a broker.
 """
@@ -26,7 +27,8 @@ from streamfw.brokerkit.private.django import under_django_tests
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.store.transactions import CallerTransactions
 from streamfw.engine.publishing.path import PublishPath
-from streamfw.errors import BrokerRefused
+from streamfw.engine.publishing.publisher import Publisher
+from streamfw.errors import BrokerRefused, NotRunning
 from streamfw.jobs import Jobs
 from streamfw.memory.broker import MemoryBroker
 from streamfw.util.waiting import run_in, start_thread
@@ -41,6 +43,7 @@ __all__ = ["hosting", "sandbox"]
 
 logger = logging.getLogger("streamfw")
 _TO_MEMORY: Final = 'to keep the messages of tests in memory, set STREAMFW = {"in_tests": "memory"}'
+_LONGEST_BLOCK: Final = 10.0  # seconds
 _Find: TypeAlias = Callable[[], Coroutine[None, None, PublishPath]]
 
 
@@ -151,6 +154,36 @@ class _Inside(Host):
         return name if isinstance(broker, MemoryBroker) and not is_kept else None
 
 
+class _ForNamesakes(_Inside):
+    """The brokers of a `TestApp` outside Django's tests, for the apps that only publish in the name of its app."""
+
+    def __init__(self, app: App) -> None:
+        super().__init__(app, "memory")
+
+    def takes(self, app: App) -> bool:
+        if app._handlers or app._current is not None or app._on_connect is not None:
+            return False
+        settings, _ = app._read()
+        return settings.name == self._name and settings.in_tests != "live" and super().takes(app)
+
+    def has_bound(self, publisher: Publisher[object]) -> bool:
+        """Return whether the app under test uses this publisher too, so that it publishes here already."""
+        return publisher._publish_path in self._app.build().publish_paths.values()
+
+    def require_free_loop(self) -> None:
+        """Raise `NotRunning` if the test blocks its event loop while another thread publishes. Both would hang."""
+        if self.loop is asyncio._get_running_loop():
+            return
+        has_answered = threading.Event()
+        self.loop.call_soon_threadsafe(has_answered.set)
+        if not has_answered.wait(_LONGEST_BLOCK):
+            raise NotRunning(
+                f"a TestApp takes the messages of app {self._name!r}, but its event loop is blocked, as under "
+                "TestClient: use httpx.AsyncClient(transport=httpx.ASGITransport(web), base_url='http://test'), or a "
+                "SyncTestApp"
+            )
+
+
 class _Elsewhere:
     """Stands for the `PublishPath` of an app in `loop`, which `find` returns there."""
 
@@ -171,6 +204,7 @@ class _Sandbox:
 
     def __init__(self) -> None:
         self.hosts: list[_Inside] = []
+        self.for_namesakes: list[_ForNamesakes] = []
         self._outside: _Outside | None = None
         self._examined: WeakKeyDictionary[Broker, None] = WeakKeyDictionary()
         self._warned = False
@@ -229,6 +263,10 @@ class _Sandbox:
     async def before_run(self, app: App) -> None:
         for host in filter(None, (self._outside, *self.hosts)):
             await in_loop(host.loop, host.dismiss(app))
+        for host in self.for_namesakes:
+            if host.running_copy(app) is not None:  # otherwise the test may block that loop
+                host.require_free_loop()
+                await in_loop(host.loop, host.dismiss(app))
 
     async def leave_outside(self) -> None:
         """End the copies outside, so that no component has an older run than those in a test app."""
@@ -254,10 +292,29 @@ class _Sandbox:
             return None if has_handlers else inside
         if inside is not None:
             return inside
-        if not under_django_tests():  # the test app has just ended
-            return None
+        if not under_django_tests():
+            return self._test_app_of_namesake(app)
         is_guest = self._outside is not None and self._outside.running_copy(app) is not None
         return self._outside_now() if publishes_only or is_guest or self.stand_ins(app) else None
+
+    def _test_app_of_namesake(self, app: App) -> Host | None:
+        for host in reversed(self.for_namesakes):
+            if host.takes(app):
+                host.require_free_loop()
+                return host
+        return None
+
+    def path_of_publisher(self, publisher: Publisher[object]) -> PublishPath | None:
+        """Return the path into a `TestApp`, if `publisher` belongs to one of its namesakes and to no running app."""
+        if self.hosts or any(host.has_bound(publisher) for host in self.for_namesakes):
+            return None
+        owners = [app for app in list(Seam.with_publishers) if isinstance(app, App) and publisher in app._publishers]
+        if any(app._current is not None for app in owners):
+            return None
+        for app in owners:
+            if self._test_app_of_namesake(app) is not None:
+                return self.path_for(app, publisher.broker, publisher.name, joins=False)
+        return None
 
     def _outside_now(self) -> _Outside:
         """Return new memory for each test, so that no unique message of an earlier one is in the way."""
@@ -327,9 +384,11 @@ def sandbox() -> _Sandbox:
 
 @asynccontextmanager
 async def hosting(app: App, always: bool) -> AsyncGenerator[None, None]:
-    """Let all apps publish to the brokers of `app`, which runs in a test app: under Django's tests, or `always`."""
+    """Let all apps publish to the brokers of `app`, which runs in a test app: under Django's tests, or `always`.
+    Otherwise only its namesakes do."""
     if not always and not under_django_tests():
-        yield
+        async with _hosting_namesakes(app):
+            yield
         return
     host, hosts = _Inside(app, "memory" if always else "live"), sandbox().hosts
     await sandbox().leave_outside()
@@ -341,4 +400,21 @@ async def hosting(app: App, always: bool) -> AsyncGenerator[None, None]:
     finally:
         Seam.hosts -= 1
         hosts.remove(host)
+        await host.close()
+
+
+@asynccontextmanager
+async def _hosting_namesakes(app: App) -> AsyncGenerator[None, None]:
+    host = _ForNamesakes(app)
+    hosts = sandbox().for_namesakes
+    hosts.append(host)
+    Seam.hosts += 1
+    Publisher._path_in_tests = sandbox().path_of_publisher
+    try:
+        yield
+    finally:
+        Seam.hosts -= 1
+        hosts.remove(host)
+        if not hosts:
+            Publisher._path_in_tests = None
         await host.close()

@@ -72,7 +72,7 @@ class TestApp(Observations):
     """
 
     __test__ = False  # pytest: this is not a test class
-    _hosts_always = False  # other apps publish to its brokers also outside Django's tests
+    _hosts_always = False  # all apps publish to its brokers, also outside Django's tests
 
     def __init__(
         self,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from datetime import timedelta
-from typing import TYPE_CHECKING, Generic, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar, Unpack, overload
 from uuid import UUID
 
 from streamfw.brokerkit.own_tables.options import QueueTable
@@ -47,6 +47,9 @@ class Publisher(Generic[T]):
     `request`.
     """
 
+    # While a `TestApp` runs, this may lead a publisher to it.
+    _path_in_tests: ClassVar[Callable[[Publisher[Any]], PublishPath | None] | None] = None
+
     # typing sets the first
     __slots__ = (
         "__orig_class__",
@@ -84,6 +87,8 @@ class Publisher(Generic[T]):
         self._publish_path = path
 
     def _bound(self) -> PublishPath:
+        if Publisher._path_in_tests is not None and (path := Publisher._path_in_tests(self)) is not None:
+            return path
         if self._publish_path is None:
             raise NotRunning(
                 f"publisher of {self.name!r} belongs to no app: App(.., publishers=[it]). If it stands there, that "
