@@ -1,7 +1,7 @@
 """Makes sure that ``using=`` writes into the database of its broker.
 
 Equal addresses need no statement. Different ones may still lead to one database, by a pooler or another host name. Then
-both sides are asked who they are, once per process.
+both sides are asked who they are, once per process and host.
 """
 
 from __future__ import annotations
@@ -42,7 +42,10 @@ async def in_database(candidates: Sequence[Candidate], settings: Settings, stric
             return candidate
     names = []
     for candidate in candidates:
-        place, identity = candidate.place, await candidate.fetch(_IDENTITY, ())
+        place = candidate.place if candidate.find_place is None else await candidate.find_place()
+        if (settings.dsn, strict, place) in _accepted:
+            return candidate
+        identity = await candidate.fetch(_IDENTITY, ())
         key = (settings.dsn, strict, place or identity)
         if key in _accepted or await with_loop(_has(settings, identity, not may_trust(len(candidates), strict))):
             _accepted.add(key)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable, Sequence
 from functools import lru_cache, partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from streamfw.brokerkit.store.callers import Caller, Drivers, callers_of, needs_transaction, no_transaction, value_of
 from streamfw.errors import Unsupported
@@ -17,6 +17,8 @@ from .storing import Fetch
 
 __all__ = ["Candidate", "connections_of"]
 
+Place: TypeAlias = tuple[str, int, str]
+"""A host, a port and a database."""
 _PARAMETER = re.compile(r""""[^"]*"|'[^']*'|\$(\d+)""")  # quoted names and literals stay as they are
 _DRIVERS: Final = Drivers(
     dialects=("asyncpg", "psycopg"),
@@ -27,20 +29,24 @@ _DRIVERS: Final = Drivers(
 
 
 class Candidate(NamedTuple):
-    """A connection of the caller. `place`: its host, port and database. None if the driver does not tell.
+    """A connection of the caller. `place` is None if it is not known yet, or the driver does not tell.
 
+    `find_place` is for an engine whose URL names several hosts, or none. It asks the driver, and sends no statement.
     `execute` returns the status of an insert, which costs the server less than a row. Only asyncpg has it.
     """
 
     fetch: Fetch
-    place: tuple[str, int, str] | None
+    place: Place | None
     execute: Callable[..., Awaitable[str]] | None = None
+    find_place: Callable[[], Awaitable[Place | None]] | None = None
 
 
 def connections_of(using: Any) -> list[Candidate]:
     """Return the connection, or one for each engine of a session. Raises `Unsupported` for an unknown kind, and
     `ValueError` without an open transaction."""
     if hasattr(using, "is_in_transaction"):  # asyncpg comes first, because a missing name is slow on its pool's proxy
+        if not using.is_in_transaction() and needs_transaction():
+            raise no_transaction()
         return [_of_asyncpg(using)]
     callers = callers_of(using, _DRIVERS)
     return [_of_psycopg(one.plain) if one.bind is None else _of_sqlalchemy(one) for one in callers]
@@ -59,9 +65,6 @@ def _for_psycopg(sql: str, values: Sequence[object]) -> tuple[str, tuple[object,
 
 
 def _of_asyncpg(connection: Any) -> Candidate:
-    if not connection.is_in_transaction() and needs_transaction():
-        raise no_transaction()
-
     def fetch(sql: str, values: Sequence[object]) -> Any:
         return connection.fetchval(sql, *values)
 
@@ -73,13 +76,17 @@ def _of_asyncpg(connection: Any) -> Candidate:
         return Candidate(fetch, None)
 
 
+def _place_of_psycopg(connection: Any) -> Place:
+    info = connection.info
+    return info.host, info.port, info.dbname
+
+
 def _of_psycopg(connection: Any) -> Candidate:
     import psycopg.rows
 
     if not hasattr(connection, "cursor"):
         raise Unsupported(f"using={type(connection).__name__}: pass its connection")
-    info = connection.info
-    if connection.autocommit and info.transaction_status.name == "IDLE" and needs_transaction():
+    if connection.autocommit and connection.info.transaction_status.name == "IDLE" and needs_transaction():
         raise no_transaction()
     raw = any("RawCursor" in kind.__name__ for kind in connection.cursor_factory.__mro__)  # from psycopg 3.2 on
 
@@ -89,7 +96,7 @@ def _of_psycopg(connection: Any) -> Candidate:
         row = await value_of(cursor.fetchone())
         return None if row is None else row[0]
 
-    return Candidate(fetch, (info.host, info.port, info.dbname))
+    return Candidate(fetch, _place_of_psycopg(connection))
 
 
 def _of_sqlalchemy(caller: Caller) -> Candidate:
@@ -109,6 +116,12 @@ def _of_sqlalchemy(caller: Caller) -> Candidate:
         statement = _for_psycopg(sql, values) if driver == "psycopg" else (sql, tuple(values))
         return await value_of(connection.exec_driver_sql(*statement))
 
-    host, port = url.host or url.query.get("host"), url.port or url.query.get("port", 5432)
-    known = isinstance(host, str) and str(port).isdigit() and url.database
-    return Candidate(fetch, (host, int(port), url.database) if known else None, insert if driver == "asyncpg" else None)
+    async def place_of(connection: object) -> Place | None:
+        return _of_asyncpg(connection).place if driver == "asyncpg" else _place_of_psycopg(connection)
+
+    host = url.host or url.query.get("host")
+    port = url.port or url.query.get("port", 5432)
+    execute = insert if driver == "asyncpg" else None
+    if isinstance(host, str) and str(port).isdigit() and url.database:
+        return Candidate(fetch, (host, int(port), url.database), execute)
+    return Candidate(fetch, None, execute, partial(caller.run_on_driver, place_of))

@@ -13,7 +13,7 @@ from typing import Any
 import asyncpg
 import psycopg
 import pytest
-from sqlalchemy import create_engine
+from sqlalchemy import create_engine, event
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
@@ -217,3 +217,28 @@ async def test_a_message_for_the_outbox_costs_one_statement_without_rows_and_few
         assert await connection.fetchval("select count(*) from streamfw.message") == 2
     assert len(statements) == 1 and "returning" not in statements[0]
     assert len(set(calls)) <= 30, " ".join(dict.fromkeys(calls))
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", "psycopg"])
+@pytest.mark.parametrize("hosts", ["host={0}:{1}&host={0}:{1}", "host={0},{0}&port={1},{1}"])
+async def test_an_engine_with_several_hosts_costs_one_statement(url, database, driver, hosts):
+    server = database.over_tcp()
+    login = f"postgresql+{driver}://{server.user}:{server.password}@"
+    query = hosts.format(server.host, server.port)
+    engine = create_async_engine(f"{login}/{server.database}?{query}")
+    other = create_async_engine(f"{login}/postgres?{query}")
+    statements = []
+    event.listen(engine.sync_engine, "before_cursor_execute", lambda *given: statements.append(given[2]))
+    app = App(broker=url)
+    try:
+        for number in range(3):  # the first one registers the queue
+            statements.clear()
+            async with AsyncSession(engine) as session, session.begin():
+                await app.publish("orders", number, using=session)
+        assert len(statements) == 1
+        async with other.begin() as connection:
+            with pytest.raises(ValueError, match="is in another database"):
+                await app.publish("orders", 3, using=connection)
+    finally:
+        await engine.dispose()
+        await other.dispose()
