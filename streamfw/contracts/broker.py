@@ -183,7 +183,8 @@ SourceState: TypeAlias = Literal["away", "blocked", "stalled", "paused", "limite
 does not get messages that the server has. ``paused``: an operator has paused it. ``limited``: it has reached a limit.
 ``standby``: other processes have its messages, or it waits for them to hand some over.
 
-`Health.ok` is false for the first three states. For ``limited``, it is true while messages move."""
+`Health.ok` is false for the first three states, but ``blocked`` may have a time of grace. For ``limited``, it is true
+while messages move."""
 
 
 class Health(msgspec.Struct, frozen=True):

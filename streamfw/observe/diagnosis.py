@@ -147,6 +147,8 @@ def _of_log(queue: QueueStatus, log: LogStatus) -> Diagnosis:
         return Diagnosis("paused", "the group is paused, and its slot keeps the server's log until it is resumed")
     if not queue.consumers:
         return Diagnosis("stopped", "no process reads it", not (log.behind or log.copying))
+    if log.obstacle:  # only its reader knows whether that has lasted too long
+        return Diagnosis("blocked", log_backlog(log))
     if log.behind or log.copying:
         return Diagnosis("working", log_backlog(log))
     return Diagnosis("idle", "no change waits")
@@ -224,7 +226,7 @@ def _with_cause(found: Diagnosis, of_broker: Diagnosis, log: LogStatus | None) -
     cause = ""
     if log is not None and not found.ok and (log.fault or log.unreplayed):
         cause = log.fault or log_backlog(log)
-    elif of_broker.failing and found.reason.startswith(WITHHELD):
+    elif (of_broker.failing or of_broker.state == "blocked") and found.reason.startswith(WITHHELD):
         cause = of_broker.reason
     if found is of_broker or cause in found.reason:
         return found

@@ -120,9 +120,7 @@ def _needs_attention(diagnosis: Diagnosis) -> bool:
 
 
 def _is_behind_its_log(queue: Depth) -> bool:
-    if queue.log is None:
-        return False
-    return bool(queue.log.obstacle) or (queue.log.behind or 0) > _FAR_BEHIND
+    return queue.log is not None and (queue.log.behind or 0) > _FAR_BEHIND
 
 
 def _why_left_behind(queue: Depth, command: Command) -> str:

@@ -11,6 +11,7 @@ from streamfw_postgres.wal.gaps import Gap, gap_sentence
 from streamfw_postgres.wal.handover import former_slots
 from streamfw_postgres.wal.plans import LogServer
 from streamfw_postgres.wal.setup import SlotStatus, read_slots
+from streamfw_postgres.wal.standby_lag import absent_standbys
 
 from .copy_progress import with_copy_progress
 from .standby import read_standby
@@ -30,12 +31,16 @@ async def read_log_groups(
             continue
         names = await _slot_names(server, one.source, one.group)
         own = [slots[name] for name in names if name in slots]
+        if server.is_standby:
+            obstacle = "" if standby.error else standby.problem
+        else:
+            obstacle = await absent_standbys(server.primary, names)
         log = LogStatus(
             behind=max(slot.behind or 0 for slot in own) + standby.unreplayed if own else None,
             unreplayed=standby.unreplayed,
             fault=standby.problem if standby.error else _first_fault(names, slots),
             gap=_first_gap(names, gaps),
-            obstacle="" if standby.error else standby.problem,
+            obstacle=obstacle,
         )
         if own and isinstance(one.source, Wal) and one.source.snapshot:
             log = await with_copy_progress(server, one.source, one.group, log)

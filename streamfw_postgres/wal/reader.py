@@ -606,5 +606,8 @@ class LogReader:
             return Health(True, "it hands a part of the log over to another process", "standby")
         if self._stream is None:
             return Health(False, "the log is not read yet", "away")
-        trouble = self.monitor.trouble(max_retained, max_stall)
-        return Health(True) if trouble is None else Health(False, trouble)
+        if (trouble := self.monitor.trouble(max_retained, max_stall)) is not None:
+            return Health(False, trouble)
+        if cause := self._standby.cause():
+            return Health(True, cause, "blocked")
+        return Health(True)

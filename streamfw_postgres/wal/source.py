@@ -314,8 +314,9 @@ class WalSource(Source, Followable):
         states = [reader.health(self._wal.max_retained, self._wal.max_stall) for reader in self.readers]
         wrong = [state for state in states if not state.ok]
         leaving = [state for state, reader in zip(states, self.readers, strict=True) if reader.leaving]
+        blocked = [state for state in states if state.state == "blocked"]
         # With shards, other processes read some of them.
-        return (wrong or leaving or [min(states, key=lambda state: bool(state.detail))])[0]
+        return (wrong or blocked or leaving or [min(states, key=lambda state: bool(state.detail))])[0]
 
     async def due_messages(self) -> Collection[Hashable]:
         """See `Source.due_messages`. The server pushes its log, and a silent connection ends by itself."""

@@ -17,12 +17,13 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple
 
 from streamfw_postgres.optional_facts import fetch_facts
+from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .gaps import Gaps
 from .lineage import AWAITED_SLOTS_SQL, TIMELINE_SQL
 from .plans import LogServer, SlotPlan
 
-__all__ = ["StandbyLag"]
+__all__ = ["StandbyLag", "absent_standbys"]
 
 # $1 tables. The server counts their rows some seconds after a commit. A truncation gives a table another file.
 _SAMPLE: Final = """
@@ -49,6 +50,19 @@ _AWAITED: Final = f"""
 select string_agg(name, ', ')
 from unnest({AWAITED_SLOTS_SQL}) name left join pg_replication_slots on slot_name = name
 where (restart_lsn - '0/0' >= $1::bigint) is not true"""
+# $1 our slots. The awaited slots that no standby reads, if one of ours is a failover slot. Older servers have none.
+_ABSENT: Final = f"""
+select string_agg(name, ', ')
+from unnest({AWAITED_SLOTS_SQL}) name left join pg_replication_slots on slot_name = name
+where active is not true and exists (select from pg_replication_slots s
+  where s.slot_name = any($1::text[]) and to_jsonb(s) @> '{{"failover": true}}')"""
+_WAIT_FOR: Final = "wait for {} in synchronized_standby_slots. Start that standby, or remove it there"
+
+
+async def absent_standbys(primary: DedicatedConnection, slots: Sequence[str]) -> str:
+    """Return why these slots get no change while an awaited standby is away, or an empty text. Raises `BrokerError`."""
+    absent = await primary.value(_ABSENT, list(slots))
+    return f"the primary's commits {_WAIT_FOR.format(absent)}" if absent else ""
 
 
 class _Sample(NamedTuple):
@@ -77,12 +91,16 @@ class StandbyLag:
         self._previous: _Sample | None = None
         self._waiting: _Sample | None = None  # the first one with changes that the standby lacks
         self._obstacle = ""
+        self._slot = plan.slot
+        self._absence = ""
         self.committed = 0
         """The primary's position while changes wait, and otherwise 0."""
 
     async def look(self, tables: Sequence[int], is_copying: bool) -> None:
         """Take a sample. `tables`: the subscribed ones, with their partitions. `is_copying`: a copy waits for its mark
         in the log. Raises `BrokerError`."""
+        if not self._server.is_standby:
+            self._absence = await absent_standbys(self._server.primary, [self._slot])
         taken_at = time.monotonic()
         (facts,) = await fetch_facts(self._server.primary, _SAMPLE, tables)
         if facts[0] is None:  # the server does not tell its position
@@ -139,7 +157,7 @@ class StandbyLag:
         server = self._server
         if not server.is_standby:
             if slots := await server.primary.value(_AWAITED, sample.position):
-                return f"wait for {slots} in synchronized_standby_slots. Start that standby, or remove it there"
+                return _WAIT_FOR.format(slots)
             return None
         ((follows, replayed, started, oldest),) = await fetch_facts(server.reader, _STANDBY)
         if not follows:
@@ -149,6 +167,18 @@ class StandbyLag:
         if replayed >= sample.position or oldest >= sample.next:  # or all of its transactions have ended there
             return None
         return f"are not replayed by the standby {server.log_host}. See whether it has lost its primary, or is paused"
+
+    def cause(self) -> str:
+        """Return why no change arrives, or an empty text.
+
+        Under traffic, even a healthy standby lacks the latest sample. So one that is connected counts only if it has
+        not reached a sample by the next look.
+        """
+        if self._absence:
+            return self._absence
+        if self._waiting is None or self._waiting is self._previous:
+            return ""
+        return f"the primary's commits {self._obstacle}"
 
     def stall(self, max_stall: float) -> str | None:
         """Return why changes have waited for longer than `max_stall` seconds, or None."""

@@ -231,6 +231,60 @@ async def test_changes_that_wait_for_a_standby_are_a_stall(way, command, monkeyp
             await eventually(lambda: len(shop.seen) == 2000 and is_well(app), 60)
 
 
+@pytest.mark.parametrize("way", ["failover", repetition("failover of shards"), repetition("log_host")])
+async def test_the_wait_for_a_standby_is_named_long_before_health_fails(way, command):
+    def diagnosis():
+        return app.snapshot().subscribers[0].diagnosis
+
+    async def status_names(cause):
+        (group,) = (row for row in json.loads(await command(shop.app(**settings), "status", "--json")) if row["group"])
+        return group["state"] == "blocked" and cause in group["reason"]
+
+    async with pair() as servers:
+        has_failover = way != "log_host"
+        await servers.configure(sync_slots=has_failover, hold_back=has_failover)
+        await servers.primary.execute(TABLE)
+        shop = Shop(servers.url, failover=has_failover, shards=2 if "shards" in way else 1)
+        settings = {} if has_failover else {"log_host": servers.log_host}
+        cause = "wait for standby in synchronized_standby_slots" if has_failover else f"standby {servers.log_host}"
+        async with shop.app(**settings).running() as app:
+            await shop.gets(servers.primary, 1)
+            await servers.cut_off()
+            await servers.primary.execute("insert into orders values (2)")
+            await eventually(lambda: diagnosis().state == "blocked" and cause in diagnosis().reason)
+            await eventually(partial(status_names, cause))
+            assert app.health().ok
+            await servers.reconnect()
+            await eventually(lambda: len(shop.seen) == 2 and diagnosis().state == "idle")
+
+
+async def test_status_asks_the_server_whether_the_log_waits_for_a_crashed_primary(command, monkeypatch):
+    monkeypatch.setattr(reader, "_STATUS", 600)  # so the reader looks only once for each connection
+
+    async def status():
+        (group,) = (row for row in json.loads(await command(shop.app(), "status", "--json")) if row["group"])
+        return group
+
+    async def is_well_by_status():
+        return (await status())["state"] in ("idle", "working")
+
+    async with pair() as servers:
+        await servers.configure(sync_slots=True, hold_back=True)
+        await servers.primary.execute(TABLE)
+        shop = Shop(servers.url, failover=True, max_stall=2400)
+        async with shop.app().running() as app:
+            await shop.gets(servers.primary, 1)
+            await servers.slots_synced()
+            await servers.promote()
+            await shop.gets(servers.primary, 2)
+            await eventually(is_well_by_status)
+            await servers.primary.execute("select pg_create_physical_replication_slot('crashed', true)")
+            await servers.primary.set(synchronized_standby_slots="crashed")
+            group = await status()
+            assert group["state"] == "blocked" and "wait for crashed in synchronized_standby_slots" in group["reason"]
+            assert app.health().ok
+
+
 async def test_the_slot_that_log_host_leaves_behind_is_named(command, caplog):
     async with pair() as servers:
         await servers.configure()

@@ -15,7 +15,7 @@ from streamfw.broker import Subscription
 from streamfw.contracts.administration import LogStatus
 from streamfw.message import Headers, Outgoing
 from streamfw.observe.depths import Depth
-from streamfw.observe.diagnosis import Diagnosis, of_group
+from streamfw.observe.diagnosis import WITHHELD, Diagnosis, of_group
 from streamfw.observe.findings import finding_of
 from streamfw.outbox.outbox import queue_of
 from streamfw.outbox.ownership import Origin, digest
@@ -150,6 +150,15 @@ def test_a_process_does_not_hide_what_the_server_says_of_its_log(log) -> None:
     found = of_group(depth, of_processes=[Diagnosis("away", "no answer", False)])
     assert found.reason.startswith("no answer; ") and found.reason.endswith("no standby")
     assert of_group(depth).reason.count("no standby") == 1
+
+
+@pytest.mark.parametrize("of_processes", [[], [Diagnosis("idle", "no message")], [Diagnosis("blocked", WITHHELD)]])
+def test_a_log_that_waits_for_a_standby_is_blocked_and_not_grave(of_processes) -> None:
+    log = LogStatus(behind=9, obstacle="no standby")
+    depth = Depth(name="orders", group="shop", consumers=1, log=log, broker="", dead_letters=False)
+    finding = finding_of(depth, of_group(depth, of_processes=of_processes))
+    assert finding is not None and (finding.word, finding.grave) == ("blocked", False)
+    assert finding.reason.endswith("no standby.")
 
 
 def test_status_for_programs(run: Run, shop: str) -> None:
