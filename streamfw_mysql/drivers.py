@@ -10,11 +10,12 @@ from typing import Any, Final, cast
 
 from streamfw.brokerkit.store.callers import Drivers, value_of
 from streamfw.contracts.store.sql import in_thread
+from streamfw.contracts.store.watch import StatementWatch
 from streamfw.orm import base as orm
 
 from .errors import READ_ONLY, Lost, is_lost, number, translated
 from .link import Result
-from .private import descriptor_of, has_broken_stream
+from .private import descriptor_of, has_broken_stream, transport_of
 
 __all__ = ["DRIVERS", "LentLink", "send_on"]
 
@@ -63,6 +64,10 @@ class LentLink:
         """See `Link.in_transaction`. mysqlclient does not tell."""
         return bool(getattr(self.driver, "server_status", 1) & 1)
 
+    def report_waits(self, watch: StatementWatch) -> None:
+        """Let `watch` see each wait for the server, also that of a statement which passes the ORM by."""
+        watch.follow_driver(self.driver, "query", self._blocking)
+
     async def send(self, statements: Sequence[str]) -> Result:
         """See `Send`. Raises `BrokerError`."""
         if self.broken:
@@ -97,6 +102,8 @@ class LentLink:
         """See `Link.abort`. Closing a blocking connection would free it under a thread that still uses it."""
         self._aborted = True
         if not self._blocking:
+            if (transport := transport_of(self.driver)) is not None:
+                transport.abort()  # closing would wait 30 s for the server's farewell in TLS
             self.driver.close()
             return
         with suppress(Exception), socket.socket(fileno=socket.dup(descriptor_of(self.driver))) as twin:  # may be closed

@@ -6,6 +6,7 @@ asyncmy has an upper bound, and its names are on the path of each message. So `l
 
 from __future__ import annotations
 
+import asyncio
 from types import SimpleNamespace
 from typing import Any, Final, cast
 
@@ -16,7 +17,7 @@ from streamfw.brokerkit.private import PrivateParts
 
 from .older_asyncmy import connection_type, has_ended
 
-__all__ = ["ASYNCMY", "PYMYSQL", "descriptor_of", "has_broken_stream"]
+__all__ = ["ASYNCMY", "PYMYSQL", "descriptor_of", "has_broken_stream", "transport_of"]
 
 _IS_RECENT: Final = connection_type(__VERSION__) is asyncmy.Connection
 _OF_ALL: Final = "_encoding _read_query_result _result next_result write_packet"
@@ -53,6 +54,12 @@ def has_broken_stream(driver: Any) -> bool:
     if not isinstance(driver, asyncmy.Connection):
         return False
     return bool(cast(Any, driver)._stream_broken) if _IS_RECENT else has_ended(driver)
+
+
+def transport_of(driver: Any) -> asyncio.WriteTransport | None:
+    """Return the transport of an open async connection. aiomysql, and asyncmy before 0.3, keep it in a stream."""
+    writer = getattr(driver, "_writer", None)
+    return getattr(driver, "_transport", None) or getattr(writer, "transport", None)
 
 
 def descriptor_of(driver: Any) -> int:

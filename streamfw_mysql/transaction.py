@@ -189,6 +189,7 @@ class HandlerTransaction(LongTransaction):
             raise BrokerRefused(f"MySQL: the ORM uses {type(loan.driver).__module__}, which is no driver of MySQL")
         self._link = link = LentLink(loan.driver, self._handlers.timeout)
         self.connection, self.watch = loan.driver, loan.watch
+        link.report_waits(self.watch)
         if lender not in self._handlers.lenders:
             own = await self._handlers.rows(f"select {IDENTITY}")
             if (await link.send([f"select {IDENTITY}"])).rows[0][0] != own[0][0]:

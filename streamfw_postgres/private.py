@@ -5,11 +5,13 @@ asyncpg has an upper bound, and its names are on the path of each message. So `s
 
 from __future__ import annotations
 
+import asyncio
+import gc
 from typing import Any, Final
 
 from streamfw.brokerkit.private import PrivateParts
 
-__all__ = ["ASYNCPG", "CHANNEL_BINDING", "PSYCOPG", "force_autocommit"]
+__all__ = ["ASYNCPG", "CHANNEL_BINDING", "PSYCOPG", "force_autocommit", "pending_answer"]
 
 _WORKS: Final = "0.32.0"
 
@@ -41,10 +43,21 @@ PSYCOPG: Final = PrivateParts(
     "psycopg",
     "3.3.11",
     "an ORM on psycopg cannot share the transaction of a message",
-    {"psycopg:BaseConnection": "_autocommit"},
+    {"psycopg:BaseConnection": "_autocommit", "psycopg:Connection": "wait", "psycopg:AsyncConnection": "wait"},
 )
 
 
 def force_autocommit(driver: Any, value: bool) -> None:
     """Set ``autocommit`` of psycopg. Its public setter refuses a change inside a transaction."""
     driver._autocommit = value
+
+
+def pending_answer(connection: object) -> object:
+    """Return the future in which a connection of asyncpg waits for its server, or None.
+
+    The compiled protocol has no attribute for it, and the connection's slots admit no wrapper of a method.
+    """
+    for value in gc.get_referents(getattr(connection, "_protocol", None)):
+        if asyncio.isfuture(value) and not value.done():
+            return value
+    return None

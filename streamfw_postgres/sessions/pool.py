@@ -18,6 +18,7 @@ from streamfw.contracts.store.watch import SilenceCheck, StatementWatch
 from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerClosed, BrokerUnavailable
 from streamfw_postgres.errors import DRIVER_ERRORS, refuses_writes, translated
+from streamfw_postgres.private import pending_answer
 
 from .dedicated import Connector
 from .settings import Isolation, Pooled
@@ -194,6 +195,10 @@ class HandlerPool:
 
     def watch(self, watch: StatementWatch, link: Pooled, lender: object, is_marked: bool) -> None:
         """Add a connection to `silence`, if the server can find its session."""
+        if hasattr(link, "report_waits"):  # a `PsycopgLink`
+            cast(Any, link).report_waits(watch)
+        else:
+            watch.driver_wait = partial(pending_answer, link)
         if lender in self.direct:
             self.silence.add(watch, partial(self.probe, link, None))
         elif is_marked:

@@ -2,7 +2,7 @@
 
 A pooler makes the process id up. There, a handler's transaction holds an advisory lock as its *mark*, which the server
 lists with the real id. Of another user's session, the server only tells whether it exists, unless the broker's user has
-``pg_read_all_stats``. asyncpg's explicit prepared statements, cursors and ``copy`` methods are not watched.
+``pg_read_all_stats``. A ``copy`` that has begun counts as active for as long as the server has its session.
 """
 
 from __future__ import annotations

@@ -14,6 +14,7 @@ from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow, tuple_row
 
 from streamfw.contracts.store.sql import in_thread
+from streamfw.contracts.store.watch import StatementWatch
 from streamfw_postgres.private import PSYCOPG, force_autocommit
 
 __all__ = ["PsycopgLink"]
@@ -65,6 +66,10 @@ class PsycopgLink:
         while cursor.nextset():
             pass
         return cursor.statusmessage or "", found
+
+    def report_waits(self, watch: StatementWatch) -> None:
+        """Let `watch` see each wait for the server, also that of a statement which passes the ORM by."""
+        watch.follow_driver(self._driver, "wait", blocking=isinstance(self._driver, psycopg.Connection))
 
     def is_in_transaction(self) -> bool:
         """Return whether a transaction is open, or has failed."""

@@ -48,6 +48,10 @@ class OrmWatch:
         self._silence.remove(self)
         _WATCH.reset(self._token)
 
+    def current_wait(self) -> object:
+        """Return the number of the reported wait, or None if the ORM does not wait."""
+        return self.uses if self.running else None
+
     async def _probe(self, still_waits: Callable[[], bool]) -> None:
         kind, driver = self.wait
         is_lost = kind == "round trip"

@@ -60,6 +60,8 @@ class StatementWatch:
     - `waited`: something was undone after `LOCK_WAIT`, so a handler may have caught the error of a lock.
     - `cancelled`: a statement was cancelled. `error`: that of the last statement that has failed.
     - `on_own_commit`: set by the runtime; see `cleaned`.
+    - `driver_wait`: like `current_wait`, as the driver knows it. It includes the statements that are not reported here,
+      such as those that a handler sends past its ORM.
     """
 
     _is_over = False
@@ -67,6 +69,8 @@ class StatementWatch:
     waited = cancelled = False
     error: Exception | None = None
     on_own_commit: Callable[[], None] | None = None
+    driver_wait: Callable[[], object] | None = None
+    _stop_following: Callable[[], object] | None = None
 
     def __init__(self, is_open: Callable[[], bool] = lambda: True) -> None:
         self.is_open = is_open
@@ -84,6 +88,40 @@ class StatementWatch:
     def end(self) -> None:
         """Note that the handler has ended. Its connection may soon serve another message."""
         self._is_over = True
+        if self._stop_following is not None:
+            self._stop_following()
+            self._stop_following = None
+
+    def current_wait(self) -> object:
+        """Return a value that stays the same while one statement waits for the server. None if no statement waits."""
+        if self.running:
+            return self.uses
+        return None if self.driver_wait is None else self.driver_wait()
+
+    def follow_driver(self, driver: object, method: str, blocking: bool) -> None:
+        """Set `driver_wait` for a connection that waits for its server in `method`. Wraps that method until `end`."""
+        wait = getattr(driver, method)
+        call: object = None
+
+        def wait_in_thread(*args: object, **kwargs: object) -> object:
+            nonlocal call
+            call = object()
+            try:
+                return wait(*args, **kwargs)
+            finally:
+                call = None
+
+        async def wait_in_task(*args: object, **kwargs: object) -> object:
+            nonlocal call
+            call = object()
+            try:
+                return await wait(*args, **kwargs)
+            finally:
+                call = None
+
+        vars(driver)[method] = wait_in_thread if blocking else wait_in_task
+        self._stop_following = partial(vars(driver).pop, method, None)
+        self.driver_wait = lambda: call
 
     def refuse_if_over(self) -> None:
         """Raise `BrokerRefused` after `end`."""
@@ -161,12 +199,11 @@ class StatementWatch:
 
 
 class _Watched(Protocol):
-    uses: int
-    running: int
+    def current_wait(self) -> object: ...
 
 
 class SilenceCheck:
-    """Finds statements of handlers that run for `timeout` seconds, and calls their probe.
+    """Finds statements that run for `timeout` seconds, and calls their probe.
 
     Only the server can tell a long statement from a silent connection, so a probe asks it on another connection. Its
     argument says whether the same statement is still under way.
@@ -175,13 +212,13 @@ class SilenceCheck:
     def __init__(self, timeout: float, owner: Supervisor) -> None:
         self._timeout = timeout
         self._probes: dict[_Watched, Probe] = {}
-        self._seen: dict[_Watched, int] = {}
+        self._seen: dict[_Watched, object] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._tasks = owner.child()
         self._running: set[object] = set()
 
     def add(self, watch: _Watched, probe: Probe) -> None:
-        """Check a transaction until `remove`."""
+        """Check a transaction or session until `remove`."""
         self._probes[watch] = probe
         if self._timer is None:
             self._tick()
@@ -191,16 +228,18 @@ class SilenceCheck:
         self._probes.pop(watch, None)
 
     def _tick(self) -> None:
-        before, self._seen = self._seen, {watch: watch.uses for watch in self._probes if watch.running}
-        for watch, uses in self._seen.items() & before.items():
-            self._probe(watch, uses)
+        before = self._seen
+        self._seen = {watch: watch.current_wait() for watch in self._probes}
+        for watch, wait in self._seen.items() & before.items():
+            if wait is not None:
+                self._probe(watch, wait)
         self._timer = asyncio.get_running_loop().call_later(self._timeout, self._tick) if self._probes else None
 
-    def _probe(self, watch: _Watched, uses: int) -> None:
+    def _probe(self, watch: _Watched, wait: object) -> None:
         probe = self._probes[watch]
 
         def still_waits() -> bool:
-            return watch.running > 0 and watch.uses == uses
+            return watch.current_wait() == wait
 
         async def probe_if_waiting() -> None:
             if still_waits():
