@@ -2,6 +2,10 @@
 
 The URL names a server that somebody else runs, or a directory for an embedded one. An embedded server runs from `start`
 to `stop`. If somebody kills it, the next connection starts it again.
+
+A former primary may be frozen, or stay up. Its sessions then meet no error, or only after their time limit, which can
+be minutes. So the first connection that reaches another server ends all sessions of the former one. A process may
+have no other reason to connect, as during a migration, so a long statement of ours opens such a connection.
 """
 
 from __future__ import annotations
@@ -10,7 +14,7 @@ import asyncio
 import logging
 import sys
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
@@ -22,6 +26,8 @@ import asyncpg
 from streamfw.brokerkit.admission import Admission
 from streamfw.brokerkit.failover import ServerWatch
 from streamfw.brokerkit.secrets import Secret
+from streamfw.contracts.store.watch import SilenceCheck
+from streamfw.contracts.supervisor import Supervisor
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable, redact
 from streamfw_postgres.errors import DRIVER_ERRORS, refuses_login, translated
 from streamfw_postgres.private import ASYNCPG
@@ -40,6 +46,7 @@ __all__ = ["EMBEDDED", "Database"]
 
 EMBEDDED = "postgres+embedded"
 """The URL scheme of an embedded server."""
+LONG_STATEMENT = 10.0  # seconds between two looks for a failover while a statement of ours has no answer
 log = logging.getLogger("streamfw.postgres")
 
 
@@ -72,7 +79,8 @@ class Database:
         self._has_replicated = False
         self.watch = ServerWatch()
         self.watch.listeners.append(self._leave_former_primary)
-        self._lasting = WeakKeyDictionary[Session, str | None]()  # with the identity of their server
+        self._sessions = WeakKeyDictionary[Session, str | None]()  # with the identity of their server
+        self._silence = SilenceCheck(LONG_STATEMENT, Supervisor())
         self._abandoned = AbandonedSessions()
         self._detects = pool_mode == "auto"
         self.pooled = pool_mode == "transaction"
@@ -114,8 +122,9 @@ class Database:
 
     async def stop(self) -> None:
         """Stop the embedded server if nobody else uses it. Raises `EmbeddedError`."""
-        await self._admission.close()
-        await self.direct._admission.close()
+        for database in {self, self.direct}:
+            await database._silence.close()
+            await database._admission.close()
         await self._running.aclose()
 
     async def connect(self, purpose: str, settings: Mapping[str, str]) -> Session:
@@ -142,16 +151,26 @@ class Database:
         if session.pooled:
             session.terminate()
             raise _needs_session(purpose)
-        self._lasting[session] = self.direct.watch.identity
+        self._sessions[session] = self.direct.watch.identity  # the pooler's side may meet the new server first
         return session
 
     def _leave_former_primary(self, is_another: bool) -> None:
-        """Sessions that only listen, lock or read the log meet no error on a former primary that stays up."""
+        """End the sessions of the server that another one has replaced."""
         if not (is_another and self.needs_primary):
             return
-        for session, identity in list(self._lasting.items()):
-            if is_other_server(identity, self.watch.identity) and not session._transport.is_closing():
+        for session, identity in list(self._sessions.items()):
+            if not is_other_server(identity, self.watch.identity) or session._transport.is_closing():
+                continue
+            if type(session) is PoolerSession:
+                self._sessions[session] = self.watch.identity
+                session.end_unless_moved(self._timeout)
+            else:
                 session._transport.abort()  # the log's stream has taken its transport from asyncpg
+
+    async def _look_for_failover(self, still_waits: Callable[[], bool]) -> None:
+        """Open a connection, so that `watch` learns which server has the address now."""
+        with suppress(BrokerError):  # the next look follows while the statement waits
+            (await self._connect("looking for a failover", {})).terminate()
 
     async def replicate(self, purpose: str, settings: Mapping[str, str]) -> asyncpg.Connection:
         """Open a replication connection to this database. It understands no ordinary queries of asyncpg. Raises
@@ -166,7 +185,7 @@ class Database:
             await self.direct._try_login()  # if all connections are refused, replication is not the reason
             connection = await self.direct._replication(purpose, settings)
         self._has_replicated = True
-        self._lasting[connection] = self.direct.watch.identity
+        self._sessions[connection] = self.direct.watch.identity
         return connection
 
     async def _replication(self, purpose: str, settings: Mapping[str, str]) -> Session:
@@ -231,6 +250,9 @@ class Database:
             elif settings:
                 await configure(session, settings)
             await self._watch_server(session)
+            if settings and self.needs_primary:  # the pool of handlers watches its own sessions
+                self._silence.add(session, self._look_for_failover)
+                session.add_termination_listener(lambda _: self._silence.remove(session))
         except BaseException:
             session.terminate()
             raise
@@ -241,6 +263,7 @@ class Database:
         if identity is not None and type(session) is PoolerSession:
             session.expect_server(identity, self.watch.reached)
         self.watch.connected(session, identity)
+        self._sessions[session] = identity
 
     async def _refuse_standby(self, session: Session, purpose: str) -> None:
         """During a failover, an endpoint may lead to a standby. A session would stay there."""

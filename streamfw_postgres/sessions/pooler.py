@@ -7,7 +7,8 @@ Theory of operation
     would keep its locks.
 
     A pooler can also lead a session to another server, without ending it. So the settings come with a guard, which
-    fails there. The session then reports the new server, and sends its statement again.
+    fails there. The session then reports the new server, and sends its statement again. A session that still waits for
+    the former server is ended.
 """
 
 from __future__ import annotations
@@ -68,6 +69,22 @@ class PoolerSession(Session):
         self._identity, self._on_move = identity, on_move
         if self._settings:
             self.configure({})
+
+    def end_unless_moved(self, seconds: float) -> None:
+        """End it unless it sends a statement within `seconds`, because its server was replaced.
+
+        Ending it at once would fail a statement that the pooler is just leading to the new server. There the guard
+        fails, and the statement is sent again.
+        """
+        if self.is_closed():
+            return
+        sent = self._protocol.queries_count
+
+        def end_if_unused() -> None:
+            if not self.is_closed() and self._protocol.queries_count == sent:
+                self.terminate()
+
+        asyncio.get_running_loop().call_later(seconds, end_if_unused)
 
     def configure(self, settings: Mapping[str, str]) -> None:
         """Apply these settings to each later transaction."""

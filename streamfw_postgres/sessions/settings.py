@@ -20,6 +20,7 @@ from streamfw.brokerkit.failover import State
 from streamfw.contracts.store.watch import StatementWatch
 from streamfw.deprecated.imports import keep_names
 from streamfw.errors import BrokerUnavailable
+from streamfw_postgres.private import pending_answer
 
 from .older_asyncpg import LEAKS_CANCELLATIONS, outlast_cancellation
 
@@ -177,6 +178,10 @@ class Session(asyncpg.Connection):
         if not self.is_closed():
             return "open"
         return "closed" if self._is_given_up else "lost"
+
+    def current_wait(self) -> object:
+        """Return what identifies the statement that waits for the server, or None. `SilenceCheck` compares it."""
+        return pending_answer(self)
 
     def send_along(self, sql: str) -> None:
         """Send `sql` together with the next command that has no arguments, in the same round trip."""
