@@ -98,5 +98,5 @@ def differences(subscription: Subscription) -> Iterator[tuple[str, str]]:
         yield "long handlers", "are repeated after consumer_timeout (30 minutes)"
     else:
         yield "processes", "one works, and the others stand by"
-        yield "long handlers", "may run for any time; from RabbitMQ 4.3 on they are repeated after consumer_timeout"
+        yield "long handlers", "may run for any time, also beyond consumer_timeout"
         yield "long pauses", "take at most half of consumer_timeout; a longer Retry(after=) is shortened"

@@ -27,7 +27,7 @@ Theory of operation
     For the same reason the prefetch is fixed where the queue would do something else in between: serve the next
     consumer in an order, or delete itself after its last consumer. Such a prefetch never shrinks, because a quorum
     queue would mix up the returned messages. It can grow on a new channel (see `congestion`), and its messages are kept
-    from the server's timeout (see `parking`).
+    from the server's timeout (see `consumer_timeout`).
 
     A consumer's prefetch counts only its own deliveries. So to reduce the total, the next consumer starts when enough
     of the earlier deliveries are settled.
@@ -47,6 +47,8 @@ from streamfw_rabbit.amqp.channel import Channel, FieldValue
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import Closed, NotFound
 from streamfw_rabbit.topology.declarations import Plan
+
+from .consumer_timeout import LIFTED_TIMEOUT
 
 __all__ = ["Consumer", "Window", "may_be_ours", "try_on_own_connection"]
 
@@ -203,6 +205,7 @@ class Consumer:
     - `holding`: nothing may be acknowledged now. `go_on` is called when that is over.
     - `paused`: call `resume` after each acknowledgement. `occupied`: it stays paused, because no worker is free.
     - `last`: returns the last received tag. `untold`: returns how many tags between two are not acknowledged.
+    - `lifts_timeout`: it asks the queue never to take its messages back.
     """
 
     def __init__(
@@ -215,10 +218,12 @@ class Consumer:
         last: Callable[[], int],
         untold: Callable[[int, int], int],
         go_on: Callable[[], None],
+        lifts_timeout: bool,
     ) -> None:
         self._channel, self._plan, self._window = channel, plan, window
         self._last, self._untold, self._go_on = last, untold, go_on
         self._version = server_version
+        self._lifts_timeout = lifts_timeout
         self._tag = ""
         self._before = 0  # the last tag of an earlier consumer
         self._prefetch = window.size
@@ -235,6 +240,8 @@ class Consumer:
         arguments: dict[str, FieldValue] = {"x-priority": source.consumer_priority} if source.consumer_priority else {}
         if source.type == "classic" and self._plan.declare == "declare" and () < self._version < (4, 0):
             arguments["x-cancel-on-ha-failover"] = True  # like `forbid_restart`; other queues refuse this
+        if self._lifts_timeout:
+            arguments |= LIFTED_TIMEOUT
         self._prefetch = prefetch or self._window.size
         await self._channel.qos(self._prefetch)
         self._before = self._last()

@@ -4,8 +4,12 @@ https://www.rabbitmq.com/docs/consumers#acknowledgement-timeout (``consumer_time
 starts when a message is delivered to the channel, even if no handler has begun. From 4.3 on, the server ends the
 consumer instead of the channel, and only for quorum queues. The source then opens a new channel in both cases.
 
-Before 4.3, a consumer that must not lose its messages keeps the timeout from applying. That fails in the rare case that
-the server checks at the very moment of an acknowledgement.
+A consumer that cannot give single messages back, as with an order, keeps the timeout from applying:
+
+- Before 4.3, it parks them (see `parking`). That fails in the rare case that the server checks at the very moment of an
+  acknowledgement.
+- From 4.3 on, it *lifts* the timeout with an argument of its own. Otherwise the queue would take back only the overdue
+  messages, and give them to a standby while their keys still run here.
 """
 
 from __future__ import annotations
@@ -15,15 +19,19 @@ import logging
 import re
 from collections import deque
 from collections.abc import Callable
+from typing import Final
 
-from streamfw_rabbit.errors import Closed
+from streamfw_rabbit.errors import Closed, PreconditionFailed
 
-__all__ = ["LOOKS", "ConsumerTimeout", "TimeoutClock", "timeout_in"]
+__all__ = ["LIFTED_TIMEOUT", "LOOKS", "ConsumerTimeout", "TimeoutClock", "refuses_lifting", "timeout_in"]
 
 log = logging.getLogger("streamfw.rabbit")
 
 LOOKS = 32
 """The number of checks during the server's timeout."""
+
+LIFTED_TIMEOUT: Final = {"x-consumer-timeout": 10 * 365 * 86_400_000}
+"""The consumer's argument that overrides all other timeouts: ten years in milliseconds. No value means never."""
 
 _TOO_LONG = 0.5 - 2 / LOOKS  # share of the timeout; at the next check it would still be less than a half
 _PRECONDITION_FAILED = 406
@@ -34,6 +42,11 @@ def timeout_in(closed: Closed) -> float | None:
     """Return the server's timeout in seconds, if that is why it has closed a channel."""
     told = _TOLD.search(closed.text) if closed.code == _PRECONDITION_FAILED else None
     return None if told is None else int(told[1]) / 1000
+
+
+def refuses_lifting(error: PreconditionFailed) -> bool:
+    """Return whether the server has refused `LIFTED_TIMEOUT`, because the queue is no quorum queue."""
+    return "invalid arg 'x-consumer-timeout'" in str(error)
 
 
 class TimeoutClock:
@@ -74,10 +87,13 @@ class TimeoutClock:
 
 class ConsumerTimeout:
     """Warns if a delivery is unsettled for half of `limit` seconds, once for all that have arrived by then. `where`:
-    the subscriber, for the log. `parks`: the server will not take it back."""
+    the subscriber, for the log. `stays`: the server will not take it back. `ordered`: the subscriber has an order."""
 
-    def __init__(self, where: str, limit: float, parks: bool) -> None:
-        self._where, self._limit, self._parks = where, limit, parks
+    def __init__(self, where: str, limit: float, stays: bool, ordered: bool = False) -> None:
+        self._where = where
+        self._limit = limit
+        self._stays = stays
+        self._ordered = ordered
         self._arrived: deque[tuple[float, int]] = deque()  # times of checks, and the last tag at each
         self._warned = 0
 
@@ -88,13 +104,20 @@ class ConsumerTimeout:
             arrived.popleft()
         if arrived and now - arrived[0][0] >= self._limit / 2 and oldest > self._warned:
             self._warned = last
-            then = "RabbitMQ takes back what is here when it takes longer than consumer_timeout, %.0f s, for others"
-            if self._parks:
-                then = "it stays here beyond consumer_timeout, %.0f s, and later messages may wait for it"
-            text = "%s: a message has been here for %.0f s and is not settled; " + then
-            log.warning(text, self._where, now - arrived[0][0], self._limit)
+            text = "%s: a message has been here for %.0f s and is not settled; %s"
+            log.warning(text, self._where, now - arrived[0][0], self._consequence())
         if last >= oldest and (not arrived or last > arrived[-1][1]):
             arrived.append((now, last))
+
+    def _consequence(self) -> str:
+        timeout = f"consumer_timeout, {self._limit:.0f} s"
+        if self._stays:
+            purpose = " to keep the order," if self._ordered else ""
+            return f"it stays here beyond {timeout},{purpose} and later messages may wait for it"
+        text = f"RabbitMQ takes back what is here when it takes longer than {timeout}, for others"
+        if self._ordered:
+            text += ". On a quorum queue, that breaks the order: lower prefetch=, or raise that timeout"
+        return text
 
     def waiting(self, now: float) -> int:
         """Return the last tag that will soon have waited for half of the timeout. A handler may need the other half, so

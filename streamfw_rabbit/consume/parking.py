@@ -24,6 +24,7 @@ from typing import Final
 
 from streamfw.errors import BrokerError
 from streamfw_rabbit.amqp.channel import Channel
+from streamfw_rabbit.topology.server_versions import QUORUM_TIMEOUTS
 
 from .acknowledgements import Frames
 
@@ -35,7 +36,7 @@ _ANSWER: Final = 2.0  # seconds for the server to answer
 
 def can_park(server_version: tuple[int, ...]) -> bool:
     """Return whether parking stops the timeout of this server. From 4.3 on, the queue itself has the timeout."""
-    return () < server_version < (4, 3)
+    return () < server_version < QUORUM_TIMEOUTS
 
 
 class Parking:

@@ -45,15 +45,16 @@ from streamfw.errors import (
 from streamfw.outcome import ACK, Ack, Drop, Outcome, Reject, Retry
 from streamfw_rabbit.amqp.channel import Channel, RawDelivery
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor, ServerConnection
-from streamfw_rabbit.errors import ChannelGone, Closed
+from streamfw_rabbit.errors import ChannelGone, Closed, PreconditionFailed
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.settings import LEAST_LIMIT, Settings
 from streamfw_rabbit.topology.declarations import Plan, declared, queue_ladder
+from streamfw_rabbit.topology.server_versions import QUORUM_TIMEOUTS
 from streamfw_rabbit.topology.upkeep import Routes, Upkeep
 
 from .congestion import Congestion
 from .consumer import Window
-from .consumer_timeout import TimeoutClock, timeout_in
+from .consumer_timeout import TimeoutClock, refuses_lifting, timeout_in
 from .delivery import RabbitDelivery, maker_of, returns_of
 from .delivery_limit import warn_of_limit
 from .notebook import Notebook
@@ -103,6 +104,7 @@ class RabbitSource(Source):
     ) -> None:
         self._subscription = subscription
         self._plan = plan
+        self._settings = settings
         self._consuming = consuming
         self._tasks = supervisor_of(self)
         self._abandoned = self._tasks.child()  # closes a channel that was given up
@@ -212,22 +214,46 @@ class RabbitSource(Source):
         if self._recovery is not None and self._subscription.ordered_by is not None:
             await self._recovery.notebook.create()
         await self._congestion.read_agreement()
+        try:
+            await self._open_channel(connection, lifts_timeout=self._should_lift_timeout(connection))
+        except PreconditionFailed as error:
+            if not refuses_lifting(error):
+                raise
+            # AMQP does not tell the type of a queue that others have declared. This one has no timeout to lift.
+            await self._open_channel(connection, lifts_timeout=False)
+        self._setup.adopt_letters(self._tasks)
+
+    def _should_lift_timeout(self, connection: ServerConnection) -> bool:
+        """Return whether to ask the queue never to take messages back; see `consumer_timeout`."""
+        if not self._settings.heartbeat:
+            return False  # then only the timeout frees the messages of a frozen process
+        has_timeout = self._plan.source.type == "quorum" and connection.server_version >= QUORUM_TIMEOUTS
+        return has_timeout and not self._window.changes
+
+    async def _open_channel(self, connection: ServerConnection, lifts_timeout: bool) -> None:
         channel = await connection.channel(timeout=self._consuming.options.timeout)
         self._window.begin()
         try:
             with declared(self._plan):
-                await self._consume(channel, connection.server_version)
+                await self._consume(channel, connection.server_version, lifts_timeout)
         except BaseException:
             if self._has(channel):
                 self._forget_channel()
             await channel.close()
             raise
-        self._setup.adopt_letters(self._tasks)
 
-    async def _consume(self, channel: Channel, version: tuple[int, ...]) -> None:
+    async def _consume(self, channel: Channel, version: tuple[int, ...], lifts_timeout: bool) -> None:
         timeout = self._timeout.seconds
         self._held = held = UnsettledDeliveries(
-            channel, version, self._plan, self._window, self._subscription, timeout, self._go_on, self._recovery
+            channel,
+            version,
+            self._plan,
+            self._window,
+            self._subscription,
+            timeout,
+            self._go_on,
+            self._recovery,
+            lifts_timeout=lifts_timeout,
         )
         self._away = _STARTING
         channel.on_closed = partial(self._ended, channel)

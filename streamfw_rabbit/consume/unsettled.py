@@ -34,6 +34,7 @@ class UnsettledDeliveries:
     - `timeout`: seconds after which the server takes back unsettled messages.
     - `go_on`: called when the consumer allows acknowledgements again.
     - `recovery`: has the deliveries that were taken from here and not fetched yet.
+    - `lifts_timeout`: the consumer asks the queue never to take its messages back.
     - `kept`: how many of the `settled` ones the server does not hear of, so that they return with the channel.
     - `most_returns`: the highest ``x-delivery-count`` so far.
     - `settled`: number of settled deliveries. `told_at`: time of the last acknowledgement (loop time).
@@ -74,11 +75,20 @@ class UnsettledDeliveries:
         timeout: float,
         go_on: Callable[[], None],
         recovery: Recovery | None,
+        *,
+        lifts_timeout: bool,
     ) -> None:
         self.channel, self.channel_id = channel, channel.channel_id
         self.tags = DeliveryTags()
         self.consumer = Consumer(
-            channel, plan, window, server_version, last=self.last_tag, untold=self.tags.untold, go_on=go_on
+            channel,
+            plan,
+            window,
+            server_version,
+            last=self.last_tag,
+            untold=self.tags.untold,
+            go_on=go_on,
+            lifts_timeout=lifts_timeout,
         )
         self.settled = self.kept = self.most_returns = 0
         self.told_at = float("-inf")
@@ -86,7 +96,9 @@ class UnsettledDeliveries:
         self._where, self._timeout = plan.where, timeout
         self._parks = not window.changes and can_park(server_version)
         self._parking: Parking | None = None
-        self._overdue = ConsumerTimeout(plan.where, timeout, self._parks)
+        self._overdue = ConsumerTimeout(
+            plan.where, timeout, stays=self._parks or lifts_timeout, ordered=subscription.ordered_by is not None
+        )
         self._ended = False
         self._taken_back: list[int] = []  # tags that were taken out of the pump and not returned to the server yet
         self._rejected: set[int] = set()  # tags whose rejection is not sent yet

@@ -18,6 +18,7 @@ __all__ = [
     "OLDEST",
     "QUEUE_ARGUMENTS",
     "QUORUM_PRIORITIES",
+    "QUORUM_TIMEOUTS",
     "Version",
     "argument_mistakes",
     "require",
@@ -34,6 +35,10 @@ QUORUM_PRIORITIES: Final[Version] = (4, 3)
 """The first version whose quorum queues have strict priorities. They need no declaration: all queues have 32 (0 to 31),
 and messages without a priority count as 4. From 4.0 on there were two classes, and the one above 4 got two of three
 deliveries."""
+
+QUORUM_TIMEOUTS: Final[Version] = (4, 3)
+"""The first version in which quorum queues time out their consumers: the slow ones, and those on a lost node. Channels
+and other queues no longer have a timeout."""
 
 ACTIVE_BY_PRIORITY: Final[Version] = (4, 0)
 """The first version in which the single active consumer of a quorum queue is the one with the highest priority."""

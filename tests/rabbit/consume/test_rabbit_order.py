@@ -14,7 +14,7 @@ from streamfw_rabbit import MemoryOffsets, RabbitBroker, RabbitQueue, Stream
 from streamfw_rabbit.consume.consumer import Consumer
 from streamfw_rabbit.errors import AccessRefused
 from tests.helpers import PATIENCE, eventually, pumps_of
-from tests.rabbit.rabbit_broker_kit import new_name, raw
+from tests.rabbit.rabbit_broker_kit import new_name, raw, version_of
 from tests.rabbit.rabbit_kit import TransportName
 from tests.services.proxy import Proxy
 from tests.services.rabbit import OwnRabbit, Rabbit
@@ -72,7 +72,8 @@ def reopened(app: App) -> int:
 async def test_a_key_fails_for_longer_than_the_servers_timeout(
     own_rabbit: OwnRabbit, kind: Kind, batch: bool, transport: TransportName, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """With default options. The first timeout tells the real value, and no delivery is counted after it."""
+    """With default options. Before 4.3, the first timeout tells the real value, and no delivery is counted after it.
+    From 4.3 on, there is no timeout at all."""
     shorten_the_timeout(own_rabbit.facts)
     queue, fails, failures = RabbitQueue(new_name(), type=kind), True, 0
     handled: list[int] = []
@@ -86,10 +87,11 @@ async def test_a_key_fails_for_longer_than_the_servers_timeout(
 
     app = app_of(queue, handle, RabbitBroker(own_rabbit.facts.url, transport=transport), batch)
     async with app.running():
+        expected_timeouts = 1 if version_of(app.connection()) < (4, 3) else 0
         await app.publish_many(queue.name, range(300), key_of=lambda _: "hot")
         await eventually(lambda: failures)
         await outlast_the_timeout(own_rabbit.facts)
-        await eventually(lambda: reopened(app) and gauge(app, "open") == 300)
+        await eventually(lambda: reopened(app) >= expected_timeouts and gauge(app, "open") == 300)
         for round_ in range(1, 4):
             await outlast_the_timeout(own_rabbit.facts)
             await app.publish(queue.name, -round_, key="other")
@@ -99,8 +101,7 @@ async def test_a_key_fails_for_longer_than_the_servers_timeout(
         await eventually(lambda: len(set(handled)) == 303)
         timeouts = reopened(app)
     assert list(dict.fromkeys(handled)) == [-1, -2, -3, *range(300)]
-    assert timeouts == 1
-    assert "the server's consumer_timeout is 1 s" in caplog.text
+    assert timeouts == caplog.text.count("the server's consumer_timeout is 1 s") == expected_timeouts
     async with raw(own_rabbit.facts) as other:
         await other.left(queue.name, 0)
 

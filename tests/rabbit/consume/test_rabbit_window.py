@@ -363,7 +363,7 @@ async def test_a_prefetch_of_ones_own_gives_way_to_the_servers_time(
 
 
 def test_a_late_backlog_is_warned_of_once(caplog: pytest.LogCaptureFixture) -> None:
-    timeout = ConsumerTimeout("orders", 100.0, parks=True)
+    timeout = ConsumerTimeout("orders", 100.0, stays=True)
     for tag in range(1, 11):
         timeout.look(tag, oldest=1, last=tag)
     for tag in range(1, 11):

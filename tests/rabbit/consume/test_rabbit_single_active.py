@@ -1,0 +1,100 @@
+"""One process works on a queue: beyond the server's timeout, after a lost connection, and with options that fail it."""
+
+import asyncio
+
+import pytest
+
+from streamfw import App, Backoff, subscriber
+from streamfw_rabbit import RabbitBroker, RabbitQueue
+from streamfw_rabbit.consume.consumer_timeout import ConsumerTimeout
+from tests.helpers import eventually
+from tests.rabbit.consume.test_rabbit_order import TIMEOUT, outlast_the_timeout, shorten_the_timeout
+from tests.rabbit.rabbit_broker_kit import new_name, raw
+
+
+class Replicas:
+    """Apps on one queue, whose handlers wait for `gate`. `begun` has the replica and the number of each call."""
+
+    def __init__(self, queue, ordered_by="key"):
+        self.queue = queue
+        self.ordered_by = ordered_by
+        self.gate = asyncio.Event()
+        self.begun = []
+
+    def app(self, replica, url, **options):
+        backoff = Backoff(first=0.1, max=0.1)
+
+        @subscriber(self.queue, ordered_by=self.ordered_by, workers=1, dead_letter=None, backoff=backoff)
+        async def handle(number: int) -> None:
+            self.begun.append((replica, number))
+            await self.gate.wait()
+
+        return App(handle, broker=RabbitBroker(url, **options), drain_timeout=1)
+
+    async def publish(self, app, numbers):
+        await app.publish_many(self.queue.name, numbers, key_of=lambda _: "hot")
+
+
+async def declare_as_others(server, name, kind, **arguments):
+    async with raw(server) as other:
+        await other.declare(name, queue_type=kind, **arguments)
+
+
+@pytest.mark.parametrize(
+    ("declare", "kind", "ordered_by"),
+    [
+        ("declare", "quorum", "key"),
+        pytest.param("declare", "quorum", None, marks=pytest.mark.repetition),
+        pytest.param("passive", "quorum", "key", marks=pytest.mark.repetition),
+        pytest.param("off", "quorum", "key", marks=pytest.mark.repetition),
+        pytest.param("passive", "classic", "key", marks=pytest.mark.repetition),
+    ],
+)
+async def test_fetched_messages_wait_beyond_the_servers_timeout(own_rabbit, declare, kind, ordered_by):
+    """The subscriber does not say that a queue is a classic one, which refuses the argument that lifts the timeout."""
+    server = own_rabbit.facts
+    shorten_the_timeout(server)
+    replicas = Replicas(RabbitQueue(new_name(), single_active=True, declare=declare), ordered_by)
+    if declare != "declare":
+        await declare_as_others(server, replicas.queue.name, kind, single_active_consumer=True)
+
+    active = replicas.app("active", server.url, consumer_timeout=TIMEOUT)
+    standby = replicas.app("standby", server.url, consumer_timeout=TIMEOUT)
+    async with active.running(), standby.running():
+        for numbers in (range(10), range(10, 20)):
+            await replicas.publish(active, numbers)
+            await outlast_the_timeout(server)
+        replicas.gate.set()
+        await eventually(lambda: len(replicas.begun) >= 20)
+    assert replicas.begun == [("active", number) for number in range(20)]
+
+
+@pytest.mark.repetition
+async def test_without_heartbeats_the_servers_timeout_frees_the_messages(own_rabbit):
+    """Nothing else would take them from a frozen process."""
+    server = own_rabbit.facts
+    shorten_the_timeout(server)
+    replicas = Replicas(RabbitQueue(new_name()))
+    frozen = replicas.app("frozen", server.url, heartbeat=0)
+    async with frozen.running(), replicas.app("standby", server.url).running():
+        await replicas.publish(frozen, [0])
+        await eventually(lambda: replicas.begun)
+        await outlast_the_timeout(server)
+        await eventually(lambda: ("standby", 0) in replicas.begun)
+        replicas.gate.set()
+
+
+@pytest.mark.parametrize(
+    ("stays", "ordered", "text"),
+    [
+        (False, True, "for others. On a quorum queue, that breaks the order"),
+        (False, False, "for others\n"),
+        (True, True, "stays here beyond consumer_timeout, 100 s, to keep the order"),
+        (True, False, "stays here beyond consumer_timeout, 100 s, and later"),
+    ],
+)
+def test_the_warning_of_an_overdue_delivery_names_the_order(caplog, stays, ordered, text):
+    timeout = ConsumerTimeout("orders", 100.0, stays=stays, ordered=ordered)
+    timeout.look(0.0, oldest=1, last=1)
+    timeout.look(50.0, oldest=1, last=1)
+    assert text in caplog.text
