@@ -48,7 +48,7 @@ from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor, ServerConnecti
 from streamfw_rabbit.errors import ChannelGone, Closed, PreconditionFailed
 from streamfw_rabbit.publish.publisher import RabbitPublisher
 from streamfw_rabbit.settings import LEAST_LIMIT, Settings
-from streamfw_rabbit.topology.declarations import Plan, declared, queue_ladder
+from streamfw_rabbit.topology.declarations import Plan, declared, plan_warnings, queue_ladder
 from streamfw_rabbit.topology.server_versions import QUORUM_TIMEOUTS
 from streamfw_rabbit.topology.upkeep import Routes, Upkeep
 
@@ -175,6 +175,8 @@ class RabbitSource(Source):
     async def open(self) -> None:
         """Open the source for the first time. The server must be reachable. Raises a `BrokerError`."""
         await self._open(await self._consuming.connected(self._consuming.options.timeout))
+        for warning in plan_warnings(self._plan, ordered=self._subscription.ordered_by is not None):
+            log.warning("%s: %s", self._plan.where, warning)
         self._timeout.start()
         self._standstill.start()
         self._setup.keep_routes()

@@ -56,6 +56,7 @@ __all__ = [
     "missing_exchanges",
     "plain_mistakes",
     "plan_of",
+    "plan_warnings",
     "queue_ladder",
     "renew_routes",
     "retries",
@@ -91,6 +92,11 @@ class Plan(msgspec.Struct, kw_only=True):
     exchange: str | None = None
     bindings: Sequence[Binding] = ()
     dead_letter: str | None = None
+
+    @property
+    def is_single_active_quorum(self) -> bool:
+        """Return whether this is a quorum queue with a single active consumer, as far as the subscriber says."""
+        return self.source.type == "quorum" and "x-single-active-consumer" in self.arguments
 
     @property
     def dead_letter_key(self) -> str | None:
@@ -173,6 +179,22 @@ def plain_mistakes(subscription: Subscription) -> list[str]:
         elif subscription.source is None and dead == group_queue(subscription.name, subscription.group):
             found.append(f"dead_letter={dead!r}: this is the group's own queue; dead letters would come back for ever")
     return found
+
+
+def plan_warnings(plan: Plan, ordered: bool) -> Iterator[str]:
+    """Yield warnings about options that the server accepts, but that break what the subscriber asks for."""
+    if plan.source.type != "quorum":
+        return
+    if ordered and plan.arguments.get("x-delayed-retry-type", "disabled") != "disabled":
+        yield (
+            "x-delayed-retry-type breaks the order of ordered_by=: after a restart, RabbitMQ delays the returned "
+            "messages, and later ones overtake them. Move to a new queue without that argument, and use backoff="
+        )
+    if plan.source.exclusive_consumer and not plan.is_single_active_quorum:
+        remedy = "Move to a new queue with single_active=True, or with type='classic'"
+        if plan.declare != "declare":
+            remedy += ". If this queue is a classic one, only say type='classic'"
+        yield f"a quorum queue ignores exclusive_consumer=True, so several processes can work at once. {remedy}"
 
 
 def retries(subscription: Subscription, settings: Settings) -> bool:

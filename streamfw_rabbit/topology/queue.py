@@ -56,7 +56,7 @@ class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     - `single_active`: only one consumer is active, and the others stand by. Set automatically with ``ordered_by=``.
     - `dead_letter_strategy`: how the server itself moves dead letters of a quorum queue. ``at-least-once`` also sets
       ``overflow="reject-publish"``, because otherwise the server silently uses ``at-most-once``.
-    - `arguments`: other arguments, by their ``x-`` names.
+    - `arguments`: other arguments, by their ``x-`` names. ``x-delayed-retry-type`` breaks an order.
     - `declare`: ``declare`` creates what is missing, and refuses what exists with other arguments (`TopologyMismatch`).
       ``passive`` only checks that it exists. ``off`` does nothing. Default: the broker's option.
     - `prefetch`: fixes the highest number of unsettled messages in this process, all of which may be in memory at once.
@@ -66,7 +66,7 @@ class RabbitQueue(msgspec.Struct, frozen=True, repr_omit_defaults=True):
       100.
     - `consumer_priority`: consumers with a higher priority get messages first. From RabbitMQ 4.0 on, the one with the
       highest priority is the active one of a quorum queue.
-    - `exclusive_consumer`: no other consumer is allowed.
+    - `exclusive_consumer`: a classic queue allows no other consumer. A quorum queue ignores it, so use `single_active`.
     - `key`: where the key of a message comes from. With ``header`` (the default), only messages that streamfw has
       published with ``key=`` have one. With ``routing_key``, all other messages get their routing key as their key.
     - `retry`: whether streamfw declares the queues ``<queue>.retry.<ms>``, in which retries wait and attempts are

@@ -9,7 +9,7 @@ from streamfw_rabbit import RabbitBroker, RabbitQueue
 from streamfw_rabbit.consume.consumer_timeout import ConsumerTimeout
 from tests.helpers import eventually
 from tests.rabbit.consume.test_rabbit_order import TIMEOUT, outlast_the_timeout, shorten_the_timeout
-from tests.rabbit.rabbit_broker_kit import new_name, raw
+from tests.rabbit.rabbit_broker_kit import connected, new_name, raw, version_of
 
 
 class Replicas:
@@ -98,3 +98,30 @@ def test_the_warning_of_an_overdue_delivery_names_the_order(caplog, stays, order
     timeout.look(0.0, oldest=1, last=1)
     timeout.look(50.0, oldest=1, last=1)
     assert text in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("retry_type", "ordered_by", "warns"), [("all", "key", True), ("disabled", "key", False), ("all", None, False)]
+)
+async def test_delayed_retries_on_an_ordered_queue_get_a_warning(rabbit, caplog, retry_type, ordered_by, warns):
+    name = new_name()
+    declare = "declare"
+    async with connected(rabbit) as connection:
+        if version_of(connection) < (4, 3):  # streamfw refuses to declare the argument there
+            declare = "passive"
+            await declare_as_others(rabbit, name, "quorum", single_active_consumer=True)
+    arguments = {"x-delayed-retry-type": retry_type, "x-delayed-retry-min": 1000}
+    queue = RabbitQueue(name, single_active=True, arguments=arguments, declare=declare)
+    async with Replicas(queue, ordered_by).app("only", rabbit.url).running():
+        assert caplog.text.count("x-delayed-retry-type breaks the order") == warns
+
+
+@pytest.mark.parametrize(
+    ("options", "ordered_by", "warns"),
+    [({}, None, True), ({"type": "classic"}, None, False), ({"single_active": True}, None, False), ({}, "key", False)],
+)
+async def test_an_exclusive_consumer_of_a_quorum_queue_gets_a_warning(rabbit, caplog, options, ordered_by, warns):
+    queue = RabbitQueue(new_name(), exclusive_consumer=True, **options)
+    async with Replicas(queue, ordered_by).app("only", rabbit.url).running():
+        assert caplog.text.count("ignores exclusive_consumer=True") == warns
+        assert ("single_active=True" in caplog.text) == warns
