@@ -138,7 +138,7 @@ class Congestion:
                 return DONE
             arrived.append(held.last_tag())
 
-    async def _queue_now(self) -> tuple[int, int]:
+    async def queue_counts(self) -> tuple[int, int]:
         """Return the numbers of the queue's ready messages and consumers."""
         self._asks_at = asyncio.get_running_loop().time() + _ASKS
         async with self._supervisor.declarations(f"looking at queue {self._plan.queue!r}") as channel:
@@ -155,7 +155,7 @@ class Congestion:
         may_stand_by = "x-single-active-consumer" in self._plan.arguments or self._plan.declare != "declare"
         if may_stand_by and (not has_received or self._plan.source.consumer_priority):
             return False
-        ready, consumers = await self._queue_now()
+        ready, consumers = await self.queue_counts()
         return ready > 0 and not (may_stand_by and consumers > 1)
 
     def _may_ask(self) -> bool:
@@ -175,7 +175,7 @@ class Congestion:
         # Messages begin in their order, so those that have not are the newest.
         if not occupied or unbegun <= held.last_tag() - old or consumer.paused or not self._may_ask():
             return
-        ready, consumers = await self._queue_now()
+        ready, consumers = await self.queue_counts()
         if consumers > 1 and not ready and not consumer.busy and not consumer.paused:
             consumer.occupied = True
             consumer.shrink(partial(self._give_back, held))
@@ -187,7 +187,7 @@ class Congestion:
         connection = self._supervisor.current
         if connection is None or connection.server_version < ACTIVE_BY_PRIORITY:
             return False
-        return self._plan.source.type == "quorum" and "x-single-active-consumer" in self._plan.arguments
+        return self._plan.is_single_active_quorum
 
     @property
     def _is_displaced(self) -> bool:
@@ -204,7 +204,7 @@ class Congestion:
             return
 
         self._silent_looks = 0
-        ready, _ = await self._queue_now()
+        ready, _ = await self.queue_counts()
         if ready and held.last_tag() == earlier_tag:
             self._passed_over += 1
         else:
@@ -231,7 +231,7 @@ class Congestion:
         window = self._window
         if self._notebook is None or self.wider or window.wider(0, most) <= window.size or not self._may_ask():
             return
-        ready, consumers = await self._queue_now()
+        ready, consumers = await self.queue_counts()
         limit = self._plan.arguments.get("x-delivery-limit")
         # Each consumer's new channel counts as a delivery of these messages.
         if ready and (not isinstance(limit, int) or held.most_returns + consumers + _SPARED <= limit):
@@ -274,7 +274,7 @@ class Congestion:
             return
         notes = await notebook.read()
         if not window.agreed and _PREFETCH in notes and notes[_PREFETCH].count > window.size:
-            ready, consumers = await self._queue_now()
+            ready, consumers = await self.queue_counts()
             if not consumers and ready <= window.size:
                 notebook.remove(_PREFETCH)
             notes = await notebook.read()  # again, because a consumer that was counted may have removed it

@@ -57,6 +57,7 @@ from .consumer import Window
 from .consumer_timeout import TimeoutClock, refuses_lifting, timeout_in
 from .delivery import RabbitDelivery, maker_of, returns_of
 from .delivery_limit import warn_of_limit
+from .lost_node import LostNodeWatch
 from .notebook import Notebook
 from .queue_setup import QueueSetup
 from .recovery import Recovery
@@ -159,6 +160,7 @@ class RabbitSource(Source):
             wake=self._wake,
         )
         self._timeout = TimeoutClock(plan.where, settings.consumer_timeout, self._look)
+        self._lost_node = LostNodeWatch(plan, self._congestion.queue_counts)
         self._standstill = Standstill(subscription, settings, consuming, self._resume, self._tasks)
 
     @property
@@ -270,6 +272,7 @@ class RabbitSource(Source):
         was_cancelled = channel.on_cancelled is None
         if self._has(channel) and not was_cancelled:
             self._away = None
+            self._lost_node.start(held, version, self._tasks)
 
     # -- callbacks of the channel, which must not suspend or raise
 
@@ -277,8 +280,10 @@ class RabbitSource(Source):
         return self._held is not None and self._held.channel is channel
 
     def _ended(self, channel: Channel, closed: Closed) -> None:
-        if not self._has(channel):
+        if self._held is None or not self._has(channel):
             return
+        if closed.kind == "lost":
+            self._lost_node.note_loss(self._held)
         self._mind_time(timeout_in(closed))
         self._setup.note_end(closed)
         self._lose(channel, str(closed))
@@ -300,6 +305,7 @@ class RabbitSource(Source):
 
     def _silent(self, channel: Channel) -> None:
         if self._held is not None and self._has(channel) and self._held.open:
+            self._lost_node.note_loss(self._held)
             self._abandon(channel, "the server is silent, and may soon give the messages to another process")
 
     def _abandon(self, channel: Channel, why: str) -> None:
@@ -320,6 +326,7 @@ class RabbitSource(Source):
         if self._away is None:
             self._away = _STARTING
         self._congestion.end()
+        self._lost_node.stop()
         if self._recovery is not None:
             self._recovery.drop()
 
@@ -705,7 +712,11 @@ class RabbitSource(Source):
             trouble = self._again.trouble
         if trouble is None and self._held is not None and self._held.kept:
             trouble = _REROUTED
-        return Health(True) if trouble is None else Health(False, trouble, "blocked")
+        if trouble is not None:
+            return Health(False, trouble, "blocked")
+        if self._lost_node.reason is not None:
+            return Health(True, self._lost_node.reason, "blocked")
+        return Health(True)
 
     async def due_messages(self) -> Collection[Hashable]:
         """See `Source.due_messages`. While messages are unsettled here, the prefetch may keep others in the queue."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Literal
 
@@ -13,11 +14,13 @@ import pytest
 from streamfw.broker import Settlement
 from streamfw.outcome import ACK
 from streamfw.testing.conformance import Member
-from streamfw_rabbit import RabbitBroker
+from streamfw_rabbit import RabbitBroker, RabbitQueue
 from streamfw_rabbit.connection import RabbitConnection
 from streamfw_rabbit.consume.delivery import RabbitDelivery
 from tests.helpers import eventually
-from tests.rabbit.rabbit_broker_kit import member, new_name, outgoing, send
+from tests.rabbit.consume.test_rabbit_order import reopened
+from tests.rabbit.consume.test_rabbit_single_active import Replicas, wait_reason
+from tests.rabbit.rabbit_broker_kit import member, new_name, outgoing, send, version_of
 from tests.rabbit.rabbit_kit import TransportName
 from tests.services import rabbit as services
 from tests.services.rabbit import OwnCluster
@@ -112,3 +115,34 @@ async def test_both_go_on_when_a_node_goes(three: OwnCluster, role: Role, end: s
     assert twice == set(), "what comes again was given to somebody before, or published again"
     if role == "follower":
         assert set(traffic.tries.values()) == set(traffic.fresh.values()) == {1}
+
+
+@pytest.mark.repetition
+@pytest.mark.parametrize("was_idle", [False, True])
+async def test_the_node_of_the_active_consumer_is_killed(three, caplog, was_idle):
+    """From 4.3 on, the queue waits for that node, and the process that was active says so."""
+    await asyncio.to_thread(three.start_all)
+    replicas = Replicas(RabbitQueue(new_name()))
+    active = replicas.app("active", three.url(0))
+    async with active.running(), AsyncExitStack() as later:
+        node = three.active_consumer(replicas.queue.name, 0)  # a host that has failed before is tried last
+        standby = replicas.app("standby", three.facts((node + 1) % len(three)).url)
+        await later.enter_async_context(standby.running())
+        await eventually(lambda: three.members(replicas.queue.name, 0) == len(three))
+        if not was_idle:
+            await replicas.publish(standby, range(10))
+            await eventually(lambda: replicas.begun)
+        await asyncio.to_thread(three.kill, node)
+        await eventually(lambda: reopened(active))
+        replicas.begun.clear()
+        replicas.gate.set()
+        if was_idle:
+            await replicas.publish(standby, range(10))
+
+        if version_of(standby.connection()) >= (4, 3):
+            await eventually(lambda: wait_reason(active))
+            assert "consumer_disconnected_timeout (60 s" in caplog.text
+            assert replicas.begun == []
+            await asyncio.to_thread(three.start_all)
+        await eventually(lambda: len(replicas.begun) >= 10)
+        assert [number for _, number in replicas.begun] == list(range(10))

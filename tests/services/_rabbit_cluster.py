@@ -1,4 +1,7 @@
-"""Three RabbitMQ nodes that form one cluster, with one epmd: quorum queues have a member on each."""
+"""Three RabbitMQ nodes that form one cluster, with one epmd: quorum queues have a member on each.
+
+The nodes have the server's default timeouts.
+"""
 
 from __future__ import annotations
 
@@ -41,9 +44,11 @@ class RabbitCluster(Service):
         yield from self._end()
         first, *others = self.nodes
         first.make({}, ())
+        first.keep_default_timeouts()
         yield from first.starting()  # it also starts the epmd
         for node in others:
             node.make({}, (), beside=first)
+            node.keep_default_timeouts()
             yield from node.starting()
             evaluate(node.home, _JOIN.replace("FIRST", first.name), timeout=60.0)
         (self.home / "ready").touch()
@@ -83,7 +88,19 @@ class OwnCluster:
             f'{{ok, Q}} = rabbit_amqqueue:lookup(rabbit_misc:r(<<"/">>, queue, {term(queue)})),'
             "{Name, _} = amqqueue:get_pid(Q), {ok, _, {_, Leader}} = ra:members({Name, node()}), Leader",
         )
-        return [node.name for node in self._nodes].index(told.strip("'"))
+        return self._number_of(told)
+
+    def active_consumer(self, queue: str, ask: int) -> int:
+        """The number of the node that a quorum queue's single active consumer is connected to."""
+        told = evaluate(
+            self._nodes[ask].home,
+            f'{{ok, Q}} = rabbit_amqqueue:lookup(rabbit_misc:r(<<"/">>, queue, {term(queue)})),'
+            "[{_, Channel}] = rabbit_amqqueue:info(Q, [single_active_consumer_pid]), node(Channel)",
+        )
+        return self._number_of(told)
+
+    def _number_of(self, atom: str) -> int:
+        return [node.name for node in self._nodes].index(atom.strip("'"))
 
     def members(self, queue: str, ask: int) -> int:
         """How many of a quorum queue's members are up."""

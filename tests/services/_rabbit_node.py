@@ -128,6 +128,10 @@ class Node:
         shutil.copyfile(SCRIPT, self.home / SCRIPT.name)
         remembered(self.home / ".erlang.cookie", lambda: secrets.token_hex(20))  # else Erlang makes one, less random
 
+    def keep_default_timeouts(self) -> None:
+        """Undo the shorter timeout that `make` has set, before the node starts."""
+        (self.home / "advanced.config").write_text("[].\n")
+
     def _settings(self) -> dict[str, str]:
         ports, tls = self.ports, self.ca.parent
         return {

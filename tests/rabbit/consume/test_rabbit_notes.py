@@ -264,8 +264,8 @@ async def test_messages_go_back_only_for_another_consumer(rabbit: Rabbit, monkey
         await busy.publish_many(name, range(200))
         await eventually(lambda: len(returns) == 200)
         source = pumps_of(busy)[0].source
-        ask = source._congestion._queue_now
-        monkeypatch.setattr(source._congestion, "_queue_now", lambda: asked.append(None) or ask())
+        ask = source._congestion.queue_counts
+        monkeypatch.setattr(source._congestion, "queue_counts", lambda: asked.append(None) or ask())
         await busy.publish_many(name, range(200, 206))
         await eventually(lambda: len(asked) >= 2)
         assert source.gauges()["open"] == 6
@@ -289,7 +289,7 @@ async def test_a_consumer_goes_on_if_it_was_done_before_it_could_give_back(rabbi
         await eventually(lambda: len(handled) == 3 and not pumps_of(app)[0].source.gauges()["open"])
         return 0, 2  # nothing is ready, and there is another consumer
 
-    monkeypatch.setattr(Congestion, "_queue_now", late_answer)
+    monkeypatch.setattr(Congestion, "queue_counts", late_answer)
     monkeypatch.setattr(Congestion, "is_passed_over", AsyncMock(return_value=False))  # it would ask too
     monkeypatch.setattr(Window, "begin", lambda window: setattr(window, "size", 3))
     async with app_of(rabbit, handle).running() as app:

@@ -6,10 +6,12 @@ import pytest
 
 from streamfw import App, Backoff, subscriber
 from streamfw_rabbit import RabbitBroker, RabbitQueue
+from streamfw_rabbit.consume import lost_node
 from streamfw_rabbit.consume.consumer_timeout import ConsumerTimeout
 from tests.helpers import eventually
 from tests.rabbit.consume.test_rabbit_order import TIMEOUT, outlast_the_timeout, shorten_the_timeout
 from tests.rabbit.rabbit_broker_kit import connected, new_name, raw, version_of
+from tests.services.proxy import Proxy
 
 
 class Replicas:
@@ -33,6 +35,12 @@ class Replicas:
 
     async def publish(self, app, numbers):
         await app.publish_many(self.queue.name, numbers, key_of=lambda _: "hot")
+
+
+def wait_reason(app):
+    """Return the reason in the app's health that names the server's wait, if there is one."""
+    reasons = [diagnosis.reason for diagnosis in app.health().states.values()]
+    return next((reason for reason in reasons if "consumer_disconnected_timeout" in reason), None)
 
 
 async def declare_as_others(server, name, kind, **arguments):
@@ -98,6 +106,49 @@ def test_the_warning_of_an_overdue_delivery_names_the_order(caplog, stays, order
     timeout.look(0.0, oldest=1, last=1)
     timeout.look(50.0, oldest=1, last=1)
     assert text in caplog.text
+
+
+async def test_a_process_that_gets_nothing_after_a_lost_connection_names_the_servers_wait(rabbit, monkeypatch, caplog):
+    """A standby that hangs looks like that wait. The test of the cluster has the real one."""
+    monkeypatch.setattr(lost_node, "QUORUM_TIMEOUTS", (3, 10))
+    monkeypatch.setattr(lost_node, "_LOOK", 0.05)
+    monkeypatch.setattr(lost_node, "_DEFAULT_WAIT", 3_600_000)
+    replicas = Replicas(RabbitQueue(new_name(), prefetch=2))
+    async with Proxy.to_tcp(rabbit.host, rabbit.port) as proxy:
+        old = replicas.app("old", rabbit.at(proxy.host, proxy.port).url)
+        new = replicas.app("new", rabbit.url)
+        async with old.running(), new.running():
+            await replicas.publish(new, range(10))
+            await eventually(lambda: replicas.begun)
+            proxy.cut()
+            await eventually(lambda: ("new", 0) in replicas.begun)
+            await eventually(lambda: wait_reason(old) and old.health().ok)
+            assert wait_reason(new) is None
+
+            replicas.gate.set()
+            await eventually(lambda: wait_reason(old) is None)
+    assert caplog.text.count("consumer_disconnected_timeout") == 1
+
+
+async def test_a_lost_connection_of_an_empty_queue_needs_no_explanation(rabbit, monkeypatch, caplog):
+    monkeypatch.setattr(lost_node, "QUORUM_TIMEOUTS", (3, 10))
+    monkeypatch.setattr(lost_node, "_LOOK", 0.01)
+    replicas = Replicas(RabbitQueue(new_name()))
+    looks = []
+    count_ready = lost_node.LostNodeWatch._count_ready
+
+    async def counted(watch, unknown):
+        looks.append(await count_ready(watch, unknown))
+        return looks[-1]
+
+    monkeypatch.setattr(lost_node.LostNodeWatch, "_count_ready", counted)
+    async with Proxy.to_tcp(rabbit.host, rabbit.port) as proxy:
+        app = replicas.app("only", rabbit.at(proxy.host, proxy.port).url)
+        async with app.running():
+            proxy.cut()
+            await eventually(lambda: len(looks) > 2)
+            assert wait_reason(app) is None
+    assert "consumer_disconnected_timeout" not in caplog.text
 
 
 @pytest.mark.parametrize(
