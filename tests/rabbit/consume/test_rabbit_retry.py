@@ -26,7 +26,7 @@ from streamfw_rabbit.consume.source import RabbitSource
 from streamfw_rabbit.topology import retry_queues as retry
 from streamfw_rabbit.topology.retry_queues import LEVELS, LONGEST, Ladder, digits_of
 from tests.helpers import BEFORE_TIMERS, eventually, pumps_of
-from tests.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, outgoing, send, source_of
+from tests.rabbit.rabbit_broker_kit import Raw, connected, member, new_name, outgoing, send, source_of, version_of
 from tests.services.rabbit import Rabbit
 
 pytestmark = pytest.mark.cases("repetition", transport="aiormq")  # the fallback transport
@@ -424,7 +424,7 @@ def _has_unread(source: RabbitSource, count: int) -> bool:
 
 
 async def test_what_waits_in_an_app_for_a_worker_is_published_again_before_the_limit(rabbit: Rabbit) -> None:
-    """Each app handles one message while it stops, and gives the others back."""
+    """Each app handles one message while it stops, and gives the others back. From 4.3 on, that is not counted."""
     name, seen = new_name(), []
 
     @subscriber(RabbitQueue(name, prefetch=5))
@@ -446,5 +446,6 @@ async def test_what_waits_in_an_app_for_a_worker_is_published_again_before_the_l
             source._worn = 2
             await eventually(partial(has, left))
             seen.append(_returns(waiting()))
+            counts_returns = version_of(app.connection()) < (4, 3)
             assert {delivery.attempt for delivery in waiting()} == {1}, "no handler has seen them"
-    assert seen == [{0}, {1}, {2}, {0}]
+    assert seen == ([{0}, {1}, {2}, {0}] if counts_returns else [{0}] * 4)
