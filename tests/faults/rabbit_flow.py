@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from streamfw import App, PublishError
@@ -18,7 +18,6 @@ from tests.helpers import eventually
 __all__ = ["Flow"]
 
 EACH: Final = 2  # publishers a name
-PUBLISHERS: Final = EACH * len(NAMES)
 KEYS: Final = 5  # of each publisher
 PROBES: Final = 1_000_000_000  # the first id that is a probe's
 UNDER_WAY: Final = 30.0  # seconds for a publish to be answered, at most
@@ -32,8 +31,10 @@ class Flow:
     - `refused`: answers that say that nothing is stored, by their names; `unknown`: how many answers do not say it.
     """
 
-    def __init__(self, app: App) -> None:
+    def __init__(self, app: App, names: Sequence[str] = NAMES) -> None:
         self._app = app
+        self._names = names
+        self._publishers = EACH * len(names)
         self._gates: dict[str, asyncio.Event] = defaultdict(asyncio.Event)
         self._under_way: Counter[str] = Counter()
         self._probes = PROBES
@@ -41,19 +42,19 @@ class Flow:
         self.answers: dict[tuple[int, int], Answer] = {}
         self.refused: Counter[str] = Counter()
         self.unknown = 0
-        for name in NAMES:
+        for name in names:
             self._gates[name].set()
 
     async def publish(self, messages: int, pace: Pace) -> None:
         """All ids from 0 on."""
         async with asyncio.TaskGroup() as publishers:
-            for publisher in range(PUBLISHERS):
-                publishers.create_task(self._publish_some(range(publisher, messages, PUBLISHERS), pace))
+            for publisher in range(self._publishers):
+                publishers.create_task(self._publish_some(range(publisher, messages, self._publishers), pace))
 
     async def _publish_some(self, numbers: Iterable[int], pace: Pace) -> None:
         for number in numbers:
             await pace.turn(number)
-            await self.publish_one(NAMES[number % len(NAMES)], number)
+            await self.publish_one(self._names[number % len(self._names)], number)
 
     async def publish_one(self, name: str, number: int) -> None:
         """Publish it again, with the same id, until it is stored."""
@@ -88,14 +89,15 @@ class Flow:
         """The key of an id: those of one key are published by one publisher, in order."""
         if number >= PROBES:
             return f"probe {number}"
-        return f"{number % PUBLISHERS} {number // PUBLISHERS % KEYS}"
+        return f"{number % self._publishers} {number // self._publishers % KEYS}"
 
     # -- probes
 
     async def probe(self) -> list[tuple[str, int]]:
         """Publish a fresh message to every subscriber; where each will come to its end."""
-        probes = [(name, self._next(way=3)) for name in NAMES]
-        probes.append((RETRIES, self._next(way=2)))  # ends as a dead letter
+        probes = [(name, self._next(way=3)) for name in self._names]
+        if RETRIES in self._names:
+            probes.append((RETRIES, self._next(way=2)))  # ends as a dead letter
         async with asyncio.TaskGroup() as publishers:
             for name, number in probes:
                 publishers.create_task(self.publish_one(name, number))

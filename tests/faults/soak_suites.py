@@ -34,6 +34,7 @@ from tests.faults.own_member import POISONED, SUBSCRIBERS
 from tests.faults.patroni import patroni_round
 from tests.faults.rabbit_cuts import rabbit_cut_run
 from tests.faults.rabbit_faults import KILLED
+from tests.faults.rabbit_nodes import rabbit_node_run
 from tests.faults.rebalance_oracle import Findings
 from tests.faults.rebalances import Mode, rebalance_run
 from tests.faults.redis_cluster import cluster_run
@@ -54,7 +55,7 @@ from tests.rabbit.rabbit_kit import TRANSPORTS
 from tests.services import kafka, mysql, nats, patroni, postgres, rabbit, redis
 from tests.services.kafka import OwnKafka
 from tests.services.postgres import OwnPostgres, Postgres
-from tests.services.rabbit import OwnRabbit
+from tests.services.rabbit import OwnCluster, OwnRabbit
 from tests.services.redis_cluster import own_cluster
 
 Server = TypeVar("Server")
@@ -387,6 +388,18 @@ def _rabbit_cuts(server: OwnRabbit, directory: Path, seed: int) -> Counts:
 AT_WORK = 5.0  # seconds from when the server takes connections until every subscriber has handled a fresh message
 
 
+def _rabbit_nodes(cluster: OwnCluster, directory: Path, seed: int) -> Counts:
+    """Each transport in turn."""
+    transport = TRANSPORTS[seed % 2]
+    run = asyncio.run(rabbit_node_run(cluster, directory, seed=seed, messages=5_000, transport=transport))
+    return {
+        "faults": dict(sorted(run.faults.items())),
+        "outcome_unknown": run.unknown,
+        **_judged(run.judged),
+        **_seconds(at_work_again=run.recoveries),
+    }
+
+
 def _combinations(part: int) -> Suite[Any]:
     """Return a part of the longest suite. The parts have their own seeds, and can run side by side."""
     rounds = 6
@@ -645,6 +658,16 @@ SUITES: tuple[Suite[Any], ...] = (
         rounds=6,
         seconds=55,
         alone=True,  # it limits the time of a recovery
+    ),
+    Suite(
+        "rabbit-nodes",
+        "three nodes with their default timeouts, under two replicas with an ordered and a plain subscriber. The node "
+        "of the active consumer or of the queue's leader is killed or stopped, 5 times per round while 5,000 messages "
+        "flow; either transport in turn",
+        _rabbit_nodes,
+        rabbit.cluster,
+        rounds=2,
+        seconds=200,
     ),
     Suite(
         "jobs",
