@@ -92,7 +92,7 @@ django: .venv/.test $(NEEDS_postgres) $(NEEDS_mysql) $(NEEDS_redis)
 	$(NEWEST) $(PYTEST) $(TEST_ALL) -k 'django or test_annotations.py' $(WITH_DJANGO) tests/unit/test_annotations.py $(NO_BROWSER) $(ARGS)
 	@echo "passed on $$($(NEWEST) --version) with Django $$($(NEWEST) -m django --version)"
 
-# Django's matrix, the core and SQLite on that Python. Then a slice of the tests on conda-forge's servers, and on a current NATS.
+# Django's matrix, the core and SQLite on that Python. Then a slice of the tests on each of the newer servers.
 newest: django
 	$(NEWEST) $(PYTEST) --command=matrix -k django $(WITH_DJANGO) $(NO_BROWSER) $(ARGS)
 	$(NEWEST) $(PYTEST) $(TEST_ALL) --broker=core tests/unit tests/conformance/test_memory.py $(NOT_ELSEWHERE) --ignore tests/unit/benchmarks $(ARGS)
@@ -121,7 +121,7 @@ lint: .venv/.test .venv/.lint
 	.venv/bin/mypy
 	.venv/bin/pyright
 
-# On conda-forge's RabbitMQ and MySQL, if micromamba can install them, and on a current NATS, if Go can build it.
+# On the newest RabbitMQ, MySQL and NATS that scripts/newest-servers can install.
 bench: .venv/.bench
 	$(if $(filter-out render,$(or $(ARGS),all)),scripts/newest-servers with) $(PY) -m benchmarks $(ARGS)
 
