@@ -87,6 +87,7 @@ class Flow:
             on_stuck=lambda: self.room.wake_fetcher(),
             passes_on=plan.subscription.letters_of is not None,
             source_buries=plan.capabilities.dead_letter,
+            ready=self.worker_pool.ready if plan.capabilities.settlement == "sent" else None,
         )
         self.room: Room = Room(
             plan, self.lanes, self.worker_pool, self.settler, self.turns, self.counters, self.troubles, log

@@ -6,6 +6,10 @@ Theory of operation
     last settlement took (at most 20 ms). Otherwise one worker with a handler of 100 us would cause a commit per
     message.
 
+    A settlement that is only sent takes no time here, although the server pays for it. Such a group gathers for 20 ms,
+    but only while four times as many messages are ready. The server replaces settled messages, and the workers must
+    not run out of work before those arrive.
+
     If the source cannot be reached, the group is settled again after a pause. None of it has taken effect.
 
     Some sources cannot move a dead letter. Then `bury` publishes it, waits for the confirm, and acknowledges the
@@ -18,7 +22,8 @@ Theory of operation
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+import math
+from collections.abc import Awaitable, Callable, Sequence, Sized
 
 from streamfw.broker import Delivery, Settlement, Source
 from streamfw.brokerkit.backoff import backoff
@@ -56,6 +61,7 @@ class Settler:
 
     `stuck` counts the dead letters without a route or room, up to `most_stuck`. `on_stuck` is called when it grows.
     `passes_on`: every delivery ends as a dead letter. `source_buries`: the source can move one.
+    `ready` is given if the source only sends its settlements. It has the messages that wait for a worker.
     """
 
     def __init__(
@@ -75,7 +81,9 @@ class Settler:
         on_stuck: Callable[[], None] = lambda: None,
         passes_on: bool = False,
         source_buries: bool = False,
+        ready: Sized | None = None,
     ) -> None:
+        self._ready = ready
         self._passes_on = passes_on
         self._source_buries = source_buries
         self._reachability, self._recorder = reachability, recorder
@@ -127,10 +135,13 @@ class Settler:
         """End the pause of a small group, because a worker is idle. Settling makes room for more messages."""
         if self._nap.waiter is not None:
             self._nap.set()
+        elif self._ready is not None and self._done:
+            self._to_settle.set()
 
     async def run(self, source: Source) -> None:
         done, clock = self._done, self._clock
-        rest_until = 0.0
+        settled_at = -math.inf
+        pace = 0.0
         while True:
             if not done:
                 self._settling = ()
@@ -143,8 +154,10 @@ class Settler:
                     return
                 await self._to_settle.wait_for(left)
                 continue
+            if self._ready is not None:
+                await self._gather(self._ready, settled_at + MOST_PACE)
             hurried = self._drained or self.rested
-            if not hurried and self._may_wait(len(done)) and (rest := rest_until - clock()) > 0:
+            if not hurried and self._may_wait(len(done)) and (rest := settled_at + pace - clock()) > 0:
                 await self._nap.wait_for(rest)
             group = done[:]
             done.clear()  # always the same list, because workers keep its append
@@ -158,8 +171,16 @@ class Settler:
             if not await self._settle(source, group, not_acked):
                 return
             del group  # an idle subscriber keeps no body in memory
-            now = clock()
-            rest_until = now + min(MOST_PACE, PACE * (now - began))
+            settled_at = clock()
+            pace = min(MOST_PACE, PACE * (settled_at - began))
+
+    async def _gather(self, ready: Sized, deadline: float) -> None:
+        """Let acknowledgements gather until `deadline`, while four times as many messages are ready."""
+        while len(self._done) * 4 <= len(ready) and not (self._drained or self.rested or self.not_acked):
+            left = deadline - self._clock()
+            if left <= 0:
+                return
+            await self._to_settle.wait_for(left)
 
     def _pass_on(self, group: list[Settlement]) -> tuple[list[Settlement], int]:
         """Turn removals into dead letters. Return the settlements for the source, and how many are no success."""
