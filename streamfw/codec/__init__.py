@@ -122,7 +122,7 @@ class JsonCodec:
             return bytes
         found = pydantic_bodies.find(annotation)
         if found is not None and not found.ours:
-            return pydantic_bodies.adapter(annotation).validate_json
+            return pydantic_bodies.json_decoder(annotation)
         return _decoder(msgspec.json.Decoder, annotation, found, "JSON")
 
     def encode(self, value: Any) -> bytes:

@@ -20,6 +20,7 @@ from .frozen_time import decode_date, is_date_class
 
 if typing.TYPE_CHECKING:
     from pydantic import TypeAdapter
+    from pydantic_core import CoreConfig, CoreSchema
 
 __all__ = [
     "Found",
@@ -32,6 +33,7 @@ __all__ = [
     "find",
     "has_fields",
     "is_mark",
+    "json_decoder",
     "models_in",
     "plain",
     "refuse_secrets",
@@ -166,6 +168,38 @@ def adapter(annotation: Any) -> TypeAdapter[Any]:
         return TypeAdapter(annotation)
     except Exception as error:  # PydanticSchemaGenerationError, PydanticUndefinedAnnotation, ..
         raise TypeError(str(error).partition("\n")[0]) from error
+
+
+def json_decoder(annotation: Any) -> Callable[[bytes], Any]:
+    """Return pydantic's decoder of JSON. Raises `TypeError` if there is none.
+
+    Its cache of short strings takes only the keys of objects, unless a model sets ``cache_strings``. Values such as ids
+    would keep replacing each other there, which costs more than creating them.
+    """
+    theirs = adapter(annotation)
+    from pydantic_core import SchemaValidator
+
+    is_plain = type(theirs.validator) is SchemaValidator  # no plugin watches it, and the model is complete
+    if not is_plain or any("cache_strings" in config_of(model) for model in models_in(annotation)):
+        return theirs.validate_json
+    is_of_model = theirs.validator is getattr(annotation, "__pydantic_validator__", None)
+    config = _core_config(annotation, theirs.core_schema) if is_of_model else {}
+    if config is None:
+        return theirs.validate_json
+    return SchemaValidator(theirs.core_schema, {**config, "cache_strings": "keys"}).validate_json
+
+
+def _core_config(model: type, schema: CoreSchema) -> CoreConfig | None:
+    """Return the configuration of a model's validator, or None if a second validator could behave differently.
+
+    pydantic reuses the first validator inside the second. If the model is recursive or has changed its schema, the
+    functions around it would then run twice.
+    """
+    part: Any = schema
+    while part["type"] in ("definitions", "function-after", "function-wrap"):
+        part = part["schema"]
+    config: CoreConfig | None = part.get("config") if part.get("cls") is model else None
+    return config
 
 
 def validate_part(found: Found) -> Callable[[type, Any], Any]:
