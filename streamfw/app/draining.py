@@ -77,7 +77,7 @@ class _LastLetters:
         self._connection = connection
         self._pump: Pump = handler.pump
         self._clock = asyncio.get_running_loop().time
-        self._made_before = failing.pump.counters.dead
+        self._made_before: int = failing.pump.counters.dead
 
     async def handle(self, app_stop: asyncio.Event, deadline: float) -> None:
         """Return when no further letter should begin, because of the deadline or of the app's stop."""
