@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -24,8 +24,8 @@ from streamfw.outbox.store import OutboxSlots
 from streamfw.util.cancellation import to_its_end
 from streamfw_postgres.publish.emit_slots import EmitSlots
 from streamfw_postgres.publish.statements import PublishStatements
-from streamfw_postgres.rowlock.source import LONGEST_CLAIM
 from streamfw_postgres.schema.migrate import migrated, planned
+from streamfw_postgres.schema.migrations import Part, part_names
 from streamfw_postgres.schema.queues import QUEUES
 from streamfw_postgres.sessions.database import EMBEDDED, Database
 from streamfw_postgres.sessions.pooler import PoolMode
@@ -35,22 +35,23 @@ from .addresses import address_of_dsn
 from .connection import PostgresConnection
 from .exemptions import differences, exemptions
 from .jobs.store import CallerWithJobs
-from .limits import connections_needed, pool_mistakes, subscription_mistakes
-from .outbox.slot_health import OutboxSlotHealth
+from .limits import connections_needed, pool_mistakes, slot_mistakes, subscription_mistakes
+from .offsets import OFFSETS
 from .own.inserts import TableInserts
 from .own.opening import SESSIONS
-from .queue import Form, OutboxQueue, Queue, form_of
+from .queue import LONGEST_CLAIM, Form, OutboxQueue, Queue, form_of
 from .settings import Settings, parsed
 from .urls import DRIVERS
 from .wal.change import LogSource, Wal
 from .wal.emitted import EmittedMessages
-from .wal.rows import RowDecoder
-from .wal.setup import slot_mistakes
+
+if TYPE_CHECKING:
+    from .wal.rows import RowDecoder
 
 __all__ = ["PARTS", "PostgresBroker", "migrate"]
 
-PARTS = (QUEUES, *sorted(PostgresConnection.parts, key=lambda part: part.name))
-"""The features with tables."""
+PARTS = (QUEUES, *[Part.read(name) for name in part_names() if name not in (QUEUES.name, OFFSETS.name)])
+"""The tables that `migrate` creates. `PostgresOffsets` creates its own."""
 
 _MAX_BODY = 16 * 1024 * 1024
 
@@ -237,6 +238,8 @@ class PostgresBroker(CallerTransactions, OutboxSlots, OutboxSources, RoutesTable
 
     def slot_health(self, store: str, names: Sequence[str], group: str) -> Component:
         """See `OutboxSlots.slot_health`."""
+        from .outbox.slot_health import OutboxSlotHealth
+
         slots = sorted({self._emit_slots.slot_of(name, group) for name in names})
         unnamed = {self.emitted_source(name).slot_of(group) for name in names}
         return OutboxSlotHealth(store, self._emit_slots, slots, sorted(unnamed.difference(slots)))
@@ -248,6 +251,8 @@ class PostgresBroker(CallerTransactions, OutboxSlots, OutboxSources, RoutesTable
             return bodies
         if not isinstance(subscription.source, Wal):
             return None
+        from .wal.rows import RowDecoder
+
         decoder = self._row_decoders[subscription.name, subscription.group] = RowDecoder(annotation)
         return decoder
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from streamfw.broker import Subscription
@@ -19,7 +19,7 @@ from .queue import CONNECTIONS, Queue, form_of
 from .settings import Settings
 from .wal.change import LogSource
 
-__all__ = ["connections_needed", "pool_mistakes", "room_warnings", "subscription_mistakes"]
+__all__ = ["connections_needed", "pool_mistakes", "room_warnings", "slot_mistakes", "subscription_mistakes"]
 
 LONGEST_NAME: Final = 2680  # an entry of a btree index has at most 2,704 bytes (a third of a page) with its header
 QUICK, SLOW = 3, 2  # shared sessions for short statements, and for slow work
@@ -165,3 +165,28 @@ def _advisory_mistakes(subscription: Subscription, settings: Settings) -> Iterat
         yield "form='advisory' needs a session, which pool_mode='transaction' does not give: set direct_url"
     if subscription.ordered_by is not None and isinstance(subscription.source, Queue) and subscription.source.fair:
         yield "fair=True with ordered_by='key' needs form='lease'"
+
+
+def slot_mistakes(subscriptions: Iterable[Subscription]) -> list[str]:
+    """Return which subscriptions cannot share a slot, as sentences."""
+    found: list[str] = []
+    publications: dict[str, str] = {}
+    shards: dict[str, int] = {}
+    tables: set[tuple[str, tuple[str, str]]] = set()
+    for subscription in subscriptions:
+        source = subscription.source
+        if not isinstance(source, LogSource) or subscription.elsewhere:
+            continue
+        slot = source.slot_of(subscription.group)
+        publication = source.publication_of(subscription.group)
+        if publications.setdefault(slot, publication) != publication:
+            found.append(f"slot {slot!r} has publications {publications[slot]!r} and {publication!r}: choose one")
+        if shards.setdefault(slot, source.shard_count) != source.shard_count:
+            found.append(f"slot {slot!r} has shards={shards[slot]} and shards={source.shard_count}: choose one")
+        if (slot, source.place) in tables:
+            found.append(
+                f"two subscribers take the changes of {source.name!r} from slot {slot!r}, and each would get only "
+                "some of them: give them slots of their own"
+            )
+        tables.add((slot, source.place))
+    return found

@@ -16,6 +16,7 @@ from .history.tables import History
 __all__ = ["Form", "Queue", "form_of", "history_of"]
 
 CONNECTIONS = 2
+LONGEST_CLAIM = 1.0  # seconds after which a claim with row locks is committed at the latest
 
 
 class Queue(msgspec.Struct, frozen=True, repr_omit_defaults=True):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
@@ -14,11 +14,12 @@ from streamfw.brokerkit.option_errors import no_broker
 from streamfw.component import Component, ComponentUse, RunningApp
 from streamfw.errors import BrokerError
 
-from .admin.slots import ListedSlot, gap_sentences
 from .broker import PostgresBroker
 from .connection import PostgresConnection
-from .wal.gaps import Gap
-from .wal.old_slots import left_sentence
+
+if TYPE_CHECKING:
+    from .admin.slots import ListedSlot
+    from .wal.gaps import Gap
 
 __all__ = ["SlotWatch"]
 
@@ -90,6 +91,9 @@ class SlotWatch(Component):
 
     def health(self) -> Health:
         """See `Component.health`. Names the worst slot."""
+        from .admin.slots import gap_sentences
+        from .wal.old_slots import left_sentence
+
         for slot in sorted(self._slots, key=lambda slot: -slot.retained):
             reader = "" if slot.active else ", which nobody reads"
             if slot.reason:

@@ -4,20 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
 from streamfw.broker import Source, Subscription
 from streamfw.brokerkit.leases.suspects import Neighbour
 from streamfw.brokerkit.leases.term import term_of
 from streamfw.brokerkit.own_tables import QueueTable
-from streamfw.brokerkit.own_tables.locked import LockedSource
-from streamfw.brokerkit.own_tables.source import RowSource
 from streamfw.errors import BrokerRefused
 
 from .access import Access
-from .advisory.locks import AdvisoryLocks
-from .advisory.source import AdvisorySource
 from .consume.first_groups import register_siblings
 from .consume.host import Host
 from .consume.polling import BurstTimer
@@ -29,11 +25,12 @@ from .limits import pool_mistakes, subscription_mistakes
 from .own.opening import OwnTables
 from .publish.notifications import address_of
 from .queue import CONNECTIONS, Queue, form_of, history_of
-from .rowlock.source import IDLE, RowLockSource
-from .rowlock.statements import LockStatements
 from .schema.identifiers import placed
 from .shared.store import PostgresLogs
 from .waking import Waking
+
+if TYPE_CHECKING:
+    from streamfw.brokerkit.own_tables.source import RowSource
 
 __all__ = ["QueueSources"]
 
@@ -55,7 +52,6 @@ class QueueSources:
     def __init__(self, host: Host, access: Access, waking: Waking, own_tables: OwnTables, logs: PostgresLogs) -> None:
         self._host, self._access, self._waking = host, access, waking
         self._own_tables, self._logs, self._settings = own_tables, logs, access.settings
-        self.lock_statements = LockStatements(access.settings.schema)
         self.batchers = Batchers(access.quick, access.settings.schema, waking.poller, access.tasks)
         self.opened: list[QueueSource | RowSource] = []
         self._subscribing = WeakValueDictionary[str, asyncio.Lock]()
@@ -79,7 +75,8 @@ class QueueSources:
         a session while it runs."""
         if not subscription.transactional or form_of(subscription, self._settings.form) != "rowlock":
             return []
-        locking = [one.subscription for one in self.opened if isinstance(one, RowLockSource | LockedSource)]
+        opened = [source.subscription for source in self.opened]
+        locking = [other for other in opened if form_of(other, self._settings.form) == "rowlock"]
         return pool_mistakes([*locking, subscription], self._settings.pool_size)
 
     async def register_together(self, subscriptions: Sequence[Subscription]) -> None:
@@ -131,9 +128,17 @@ class QueueSources:
         lease = float(queue.lease if queue.lease is not None else self._settings.lease)
         form = form_of(subscription, self._settings.form)
         if form == "rowlock":
+            from .rowlock.source import RowLockSource
+            from .rowlock.statements import LockStatements
+
+            statements = LockStatements(self._settings.schema)
             connections = queue.connections or CONNECTIONS
-            return RowLockSource(self._host, subscription, consumer, lease, self.lock_statements, connections)
+            return RowLockSource(self._host, subscription, consumer, lease, statements, connections)
         if form == "advisory":
+            from .advisory.locks import AdvisoryLocks
+            from .advisory.source import AdvisorySource
+            from .rowlock.source import IDLE
+
             connect = self._access.database.connect_direct
             locks = AdvisoryLocks(subscription, connect, self._access.quick, max(lease, IDLE))
             return AdvisorySource(self._host, subscription, consumer, lease, locks)

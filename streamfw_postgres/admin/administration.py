@@ -27,7 +27,6 @@ from streamfw.features.shared.handover import forget, mark_forgotten
 from streamfw.features.shared.inspection import inspecting, retries_in, status_of, waiting_in
 from streamfw.message import Message, Outgoing
 from streamfw_postgres.access import Access
-from streamfw_postgres.feature import Feature
 from streamfw_postgres.log.reading import OpenLog
 from streamfw_postgres.log.table import LogTable
 from streamfw_postgres.log.tables import INTAKE
@@ -43,7 +42,7 @@ __all__ = ["PostgresAdministration"]
 _BESIDE_QUEUE: Final = " (log)"
 
 
-class PostgresAdministration(Feature, Administration, Retrying, Discarding):
+class PostgresAdministration(Administration, Retrying, Discarding):
     """Runs the commands for logs and queues.
 
     `publish` is the connection's method, with which a removal turns a message of a log into a dead letter.

@@ -12,7 +12,6 @@ from streamfw.broker import QueueStatus, Subscription
 from streamfw.contracts.administration import Detail, Details
 from streamfw.errors import BrokerError
 from streamfw_postgres.access import Access
-from streamfw_postgres.feature import Feature
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.wal.change import LogSource
 from streamfw_postgres.wal.gaps import Gap, accept_gaps, read_gaps
@@ -36,10 +35,8 @@ def _log_sources(subscriptions: Sequence[Subscription]) -> list[tuple[LogSource,
     return [(one.source, one.group) for one in subscriptions if isinstance(one.source, LogSource)]
 
 
-class SlotCommands(Feature, Details):
+class SlotCommands(Details):
     """The methods raise `BrokerError`. A *gap* records that the subscribers of a slot may have missed changes."""
-
-    parts = frozenset({COPIES, SLOTS, HANDOVERS})
 
     def __init__(self, access: Access, readers: LogReaders) -> None:
         self._access, self._readers = access, readers

@@ -7,7 +7,6 @@ from collections.abc import Callable, Sequence
 from streamfw.brokerkit.own_tables.routes import TableRoutes
 from streamfw.contracts.administration import Finished, MessageHistory, Pausing
 from streamfw_postgres.access import Access
-from streamfw_postgres.feature import Feature
 from streamfw_postgres.history.reading import read_history
 from streamfw_postgres.history.tables import HISTORY
 
@@ -19,10 +18,8 @@ from .status import Status, read_status
 __all__ = ["StandardTableCommands"]
 
 
-class StandardTableCommands(Feature, Pausing, MessageHistory):
+class StandardTableCommands(Pausing, MessageHistory):
     """The methods raise `BrokerError`. `available` wakes the subscribers of a name."""
-
-    parts = frozenset({HISTORY})
 
     def __init__(self, access: Access, routes: TableRoutes, available: Callable[[str], None]) -> None:
         self._access, self._routes, self._available = access, routes, available

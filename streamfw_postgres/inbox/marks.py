@@ -14,7 +14,6 @@ from streamfw.contracts.store.marks import MarkId, Marks, MarkStore, owner_name
 from streamfw.errors import BrokerRefused
 from streamfw_postgres.access import Access
 from streamfw_postgres.errors import DRIVER_ERRORS, translated
-from streamfw_postgres.feature import Feature
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.sessions.shared import SharedConnection
@@ -181,10 +180,8 @@ async def _answers(
     return [answers[row] for row in rows]
 
 
-class PostgresMarkStore(Feature, MarkStore):
+class PostgresMarkStore(MarkStore):
     """See `MarkStore`."""
-
-    parts = frozenset({INBOX})
 
     def __init__(self, access: Access) -> None:
         self._access, self._schema = access, access.settings.schema

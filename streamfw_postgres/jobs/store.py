@@ -15,7 +15,6 @@ from streamfw.contracts.store.transactions import UnitOfWork
 from streamfw.errors import BrokerRefused, PublishError, Unsupported
 from streamfw.message import Outgoing
 from streamfw_postgres.access import Access
-from streamfw_postgres.feature import Feature
 from streamfw_postgres.outbox.addresses import PostgresAddresses
 from streamfw_postgres.publish.callers import CallerTransaction
 from streamfw_postgres.publish.changes import Changes
@@ -244,10 +243,8 @@ class CallerWithJobs(CallerTransaction):
         return (None,)
 
 
-class PostgresJobStore(Feature, JobStore):
+class PostgresJobStore(JobStore):
     """See `JobStore`. Reads do not wait behind writes, so that a locked record delays no cancellation."""
-
-    parts = frozenset({JOBS, JOB_DETAILS, JOB_LISTS, JOB_TASKS})
 
     def __init__(self, access: Access) -> None:
         self._access, self._schema = access, access.settings.schema

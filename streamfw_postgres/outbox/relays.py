@@ -9,7 +9,6 @@ from streamfw.contracts.store.addresses import StoredAddresses
 from streamfw.contracts.store.relays import ALL_ROWS, HeldRows, KnownRelay, RelayRegistry, RelayStore
 from streamfw.message import Message
 from streamfw_postgres.access import Access
-from streamfw_postgres.feature import Feature
 from streamfw_postgres.schema.identifiers import placed
 
 from .addresses import PostgresAddresses
@@ -122,10 +121,8 @@ class PostgresRelayRegistry(RelayRegistry, HeldRows):
         return bool(await self._role.count(placed(TURN_SQL, self._schema), name, token, seconds))
 
 
-class PostgresRelayStore(Feature, RelayStore):
+class PostgresRelayStore(RelayStore):
     """See `RelayStore`. `available` wakes the subscribers of a queue."""
-
-    parts = frozenset({RELAYS})
 
     def __init__(self, access: Access, available: Callable[[str], None]) -> None:
         self._access, self._available = access, available

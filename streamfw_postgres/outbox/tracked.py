@@ -11,7 +11,6 @@ from streamfw.contracts.store.tracked import TRACKED, StoreTransaction, TrackedM
 from streamfw.errors import BrokerRefused
 from streamfw.message import Message, Outgoing
 from streamfw_postgres.access import Access
-from streamfw_postgres.feature import Feature
 from streamfw_postgres.publish.encoding import text_mistake
 from streamfw_postgres.schema.headers import encode, readable
 from streamfw_postgres.schema.identifiers import placed
@@ -113,10 +112,8 @@ class PostgresTrackedMessages(TrackedMessages):
         return [None] * len(ids)
 
 
-class PostgresTrackedStore(Feature, TrackedStore):
+class PostgresTrackedStore(TrackedStore):
     """See `TrackedStore`."""
-
-    parts = frozenset({TABLES})
 
     def __init__(self, access: Access) -> None:
         self._access, self._schema = access, access.settings.schema

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import re
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from typing import Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import asyncpg
 
@@ -16,22 +16,21 @@ from streamfw.brokerkit.leases.term import term_of
 from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.brokerkit.own_tables.rows import TableRow
 from streamfw.brokerkit.own_tables.rules import body_columns, check_lost_columns, warn_of_index
-from streamfw.brokerkit.own_tables.source import RowSource
 from streamfw.errors import BrokerRefused
 from streamfw.outcome import DeadLetter
-from streamfw_postgres.advisory.locks import AdvisoryLocks
 from streamfw_postgres.consume.host import Host
 from streamfw_postgres.consume.settling import LOCK_TIMEOUT
-from streamfw_postgres.rowlock.source import IDLE
 from streamfw_postgres.sessions.database import Database
 from streamfw_postgres.sessions.shared import SessionPool, SharedConnection
 
 from .catalog import Shape, read_shape
 from .checks import check_subscriber, index_of, refuse
-from .rows import OwnRows
-from .sources import OwnAdvisorySource, OwnLeaseSource, OwnLockSource
 from .sql import TableSql, statement_of
-from .unseen import LeasedOwnRows
+
+if TYPE_CHECKING:
+    from streamfw.brokerkit.own_tables.source import RowSource
+
+    from .rows import OwnRows
 
 __all__ = ["SESSIONS", "OwnTables", "claims_of"]
 
@@ -72,6 +71,8 @@ class OwnTables:
 
     async def rows(self, subscription: Subscription, table: QueueTable) -> OwnRows:
         """Return the statements for a subscription. Raises `BrokerRefused` with all that is wrong with the table."""
+        from .unseen import LeasedOwnRows
+
         shape, host = await self.shape(table), self._host
         check_subscriber(table, shape, subscription)
         self.oids[table.table] = shape.oid
@@ -110,6 +111,11 @@ class OwnTables:
 
     async def source(self, subscription: Subscription, table: QueueTable) -> RowSource:
         """Return a source that has not begun. Raises `BrokerError`."""
+        from streamfw_postgres.advisory.locks import AdvisoryLocks
+        from streamfw_postgres.rowlock.source import IDLE
+
+        from .sources import OwnAdvisorySource, OwnLeaseSource, OwnLockSource
+
         own, host, settings = await self.rows(subscription, table), self._host, self._host.settings
         lease = float(table.lease or settings.lease)
         term, idle = term_of(lease), max(lease, IDLE)

@@ -16,7 +16,6 @@ from streamfw.brokerkit.own_tables.routes import TableRoutes
 from streamfw.contracts.store.pauses import GroupPause, PauseStore
 from streamfw.errors import BrokerRefused
 from streamfw_postgres.access import Access
-from streamfw_postgres.feature import Feature
 from streamfw_postgres.queue import Queue
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.schema.migrations import Part
@@ -40,10 +39,8 @@ on conflict (queue, grp, broker, address) do update set consumer = excluded.cons
 _REMOVE: Final = "delete from {schema}.pause where queue = $1 and grp = $2 and broker = $3 and address = $4"
 
 
-class PostgresPauseStore(Feature, PauseStore):
+class PostgresPauseStore(PauseStore):
     """See `PauseStore`. Only `add_pause` needs the migration."""
-
-    parts = frozenset({PAUSES})
 
     def __init__(self, access: Access, routes: TableRoutes) -> None:
         self._access, self._routes, self._schema = access, routes, access.settings.schema

@@ -26,8 +26,6 @@ from streamfw.util.waiting import with_loop
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 from streamfw_postgres.wal.emitted import EmittedMessages
 from streamfw_postgres.wal.invalidation import REASON_SQL, why_lost
-from streamfw_postgres.wal.publications import has_had_slot
-from streamfw_postgres.wal.slot_records import SlotRecords
 
 if TYPE_CHECKING:
     from streamfw_postgres.settings import Settings
@@ -128,6 +126,9 @@ class EmitSlots:
         self._due.update(dict.fromkeys(slots, time.monotonic() + seconds))
 
     async def _was_created(self, primary: DedicatedConnection, slot: str) -> bool:
+        from streamfw_postgres.wal.publications import has_had_slot
+        from streamfw_postgres.wal.slot_records import SlotRecords
+
         if await primary.run(partial(has_had_slot, slot)):
             return True
         return bool(await SlotRecords(primary, self.settings.schema).read(slot))  # its publication has another name

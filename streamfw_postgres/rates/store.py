@@ -19,7 +19,6 @@ from streamfw.contracts.limits import (
     StoredPermits,
 )
 from streamfw_postgres.access import Access
-from streamfw_postgres.feature import Feature
 from streamfw_postgres.schema.identifiers import placed
 from streamfw_postgres.schema.migrations import current_version
 from streamfw_postgres.schema.queues import QUEUES
@@ -58,10 +57,8 @@ class PostgresPermits:
         return PermitGrant(*await self._role.row(self._sql, *self._entry, *msgspec.structs.astuple(claim)))
 
 
-class PostgresRateStore(Feature, RateStore, PermitStore):
+class PostgresRateStore(RateStore, PermitStore):
     """See `RateStore` and `PermitStore`."""
-
-    parts = frozenset({RATES})
 
     def __init__(self, access: Access) -> None:
         self._access, self._schema = access, access.settings.schema

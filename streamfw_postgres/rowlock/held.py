@@ -19,17 +19,15 @@ from streamfw.outcome import ACK, RELEASE
 from streamfw_postgres.consume.claiming import Claimer
 from streamfw_postgres.consume.deliveries import PostgresDelivery
 from streamfw_postgres.consume.settling import MessageTable
-from streamfw_postgres.queue import history_of
+from streamfw_postgres.queue import LONGEST_CLAIM, history_of
 from streamfw_postgres.sessions.shared import BorrowedConnection, SessionPool
 
 from .commit import ClaimCommit
 from .locked_claims import Anyone, ClaimConnections, HandlerClaimConnection, LockedClaim, NotAcked, OwnClaimConnection
 
-__all__ = ["LONGEST_CLAIM", "HeldClaims"]
+__all__ = ["HeldClaims"]
 
 log = logging.getLogger("streamfw.postgres")
-# Seconds after which a claim is committed at the latest.
-LONGEST_CLAIM = 1.0
 
 
 class HeldClaims:

@@ -38,13 +38,13 @@ from streamfw_postgres.store.scripts import Statement
 
 from .attempt_journal import AttemptJournal
 from .commit import ClaimCommit
-from .held import LONGEST_CLAIM, HeldClaims
+from .held import HeldClaims
 from .locked_claims import HandlerClaimConnection, LockedClaim
 from .locking import RowLocker
 from .statements import LockStatements
 from .transaction import LeasedTransaction, LockedTransaction
 
-__all__ = ["LONGEST_CLAIM", "RowLockSource"]
+__all__ = ["RowLockSource"]
 
 # Seconds that a claim's session may be idle, at least. This is far more than its end should take.
 IDLE = 5.0

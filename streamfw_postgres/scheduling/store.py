@@ -12,7 +12,6 @@ from streamfw.contracts.store.schedules import ScheduleStore
 from streamfw.errors import BrokerUnavailable
 from streamfw.message import Outgoing
 from streamfw_postgres.access import Access
-from streamfw_postgres.feature import Feature
 from streamfw_postgres.publish.statements import statements_of
 from streamfw_postgres.publish.storing import TransactionStore
 from streamfw_postgres.schema.identifiers import placed
@@ -23,10 +22,8 @@ from .tables import DEFINE_SQL, FIRED_SQL, MOVE_SQL, SCHEDULES, UNFINISHED_SQL
 __all__ = ["PostgresScheduleStore"]
 
 
-class PostgresScheduleStore(Feature, ScheduleStore):
+class PostgresScheduleStore(ScheduleStore):
     """See `ScheduleStore`. `ensure_queue` registers the queue of a firing, so that the firing is kept."""
-
-    parts = frozenset({SCHEDULES})
 
     def __init__(self, access: Access, waking: Waking, ensure_queue: Callable[[str], Awaitable[None]]) -> None:
         self._access, self._schema = access, access.settings.schema

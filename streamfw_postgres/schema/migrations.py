@@ -32,6 +32,7 @@ __all__ = [
     "apply",
     "check_version",
     "current_version",
+    "part_names",
     "pending",
     "plan",
     "refuse_read_only",
@@ -62,6 +63,11 @@ class Part(msgspec.Struct, frozen=True):
         """The table that records which migrations were applied. Each part has one, because an older release must not
         see the versions of parts that it does not know."""
         return "migration" if self.name == "queues" else f"{self.name}_migration"
+
+
+def part_names() -> list[str]:
+    """Return the names of all parts, in alphabetical order."""
+    return sorted(folder.name for folder in _FOLDER.iterdir() if folder.is_dir())
 
 
 _SCHEMA = "create schema {schema};\n"

@@ -24,7 +24,6 @@ from streamfw.features.sqs.contracts import GROUP as SQS_GROUP
 from streamfw_postgres.access import Access
 from streamfw_postgres.consume.polling import Poll
 from streamfw_postgres.errors import is_locked
-from streamfw_postgres.feature import Feature
 from streamfw_postgres.log.options import Log
 from streamfw_postgres.log.reading import OpenLog
 from streamfw_postgres.log.table import LogTable, statement
@@ -78,14 +77,12 @@ class _Watcher:
         self._woken()
 
 
-class PostgresLogs(Feature, JournalStore):
+class PostgresLogs(JournalStore):
     """See `JournalStore`. It is also the `LogHost` of its logs and journals.
 
     `log_tables` has the logs that this connection has seen. Publishers append to those logs directly.
     `ensure_queue` registers a queue, so that messages to it are kept.
     """
-
-    parts = frozenset({LOGS, JOURNALS})
 
     def __init__(self, access: Access, waking: Waking, ensure_queue: Callable[[str], Awaitable[None]]) -> None:
         self._access, self._waking, self._ensure_queue = access, waking, ensure_queue

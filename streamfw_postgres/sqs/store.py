@@ -17,7 +17,6 @@ from streamfw.features.sqs.contents import EXTRAS
 from streamfw.features.sqs.contracts import GROUP, RETENTION, Catalog, Definition, Sent, SqsStore, StoredQueue
 from streamfw.message import Outgoing
 from streamfw_postgres.access import Access
-from streamfw_postgres.feature import Feature
 from streamfw_postgres.log.options import Log
 from streamfw_postgres.log.reading import OpenLog
 from streamfw_postgres.log.table import LogTable, statement
@@ -124,10 +123,8 @@ class PostgresCatalog(Catalog):
         return [row[0] for row in await self._rows(tables.NAMES, prefix, after, limit, dead_letter, moving)]
 
 
-class PostgresSqsStore(Feature, SqsStore):
+class PostgresSqsStore(SqsStore):
     """See `SqsStore`."""
-
-    parts = frozenset({tables.SQS})
 
     def __init__(self, access: Access, logs: PostgresLogs) -> None:
         self._access, self._logs = access, logs

@@ -17,7 +17,6 @@ from streamfw.errors import BrokerClosed, BrokerError, BrokerUnavailable, Publis
 from streamfw.message import Outgoing
 from streamfw_postgres.access import Access
 from streamfw_postgres.errors import is_locked
-from streamfw_postgres.feature import Feature
 from streamfw_postgres.publish.changes import CANCEL_SQL, Changes
 from streamfw_postgres.publish.statements import PublishStatements
 from streamfw_postgres.publish.storing import store_unique
@@ -91,10 +90,8 @@ class UniqueKeys:
                 await asyncio.sleep(_REST)
 
 
-class PostgresUniqueMessages(Feature, UniqueMessages):
+class PostgresUniqueMessages(UniqueMessages):
     """See `UniqueMessages`. `available` wakes the subscribers of a queue."""
-
-    parts = frozenset({UNIQUE})
 
     def __init__(self, access: Access, available: Callable[[str], None]) -> None:
         self._access, self._schema, self._available = access, access.settings.schema, available

@@ -11,7 +11,6 @@ from typing import Final
 import asyncpg
 import msgspec
 
-from streamfw.broker import Subscription
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
 from streamfw.util.cancellation import ended
 from streamfw_postgres.optional_facts import fetch_facts
@@ -33,7 +32,6 @@ __all__ = [
     "needs_of",
     "plans_of",
     "read_slots",
-    "slot_mistakes",
 ]
 
 log = logging.getLogger("streamfw.postgres")
@@ -107,30 +105,6 @@ def plans_of(subscriptions: Iterable[tuple[LogSource, str]]) -> list[SlotPlan]:
             place = wal.slot_of(group, shard), wal.publication_of(group, shard)
             found.setdefault((*place, shard, wal.shard_count), []).append(wal)
     return [SlotPlan(slot, name, tuple(sources), *which) for (slot, name, *which), sources in found.items()]
-
-
-def slot_mistakes(subscriptions: Iterable[Subscription]) -> list[str]:
-    """Return which subscriptions cannot share a slot, as sentences."""
-    found: list[str] = []
-    publications: dict[str, str] = {}
-    shards: dict[str, int] = {}
-    tables: set[tuple[str, tuple[str, str]]] = set()
-    for one in subscriptions:
-        if not isinstance(one.source, LogSource) or one.elsewhere:
-            continue
-        slot, publication = one.source.slot_of(one.group), one.source.publication_of(one.group)
-        if publications.setdefault(slot, publication) != publication:
-            found.append(f"slot {slot!r} has publications {publications[slot]!r} and {publication!r}: choose one")
-        count = one.source.shard_count
-        if shards.setdefault(slot, count) != count:
-            found.append(f"slot {slot!r} has shards={shards[slot]} and shards={count}: choose one")
-        if (slot, one.source.place) in tables:
-            found.append(
-                f"two subscribers take the changes of {one.source.name!r} from slot {slot!r}, and each would get only "
-                "some of them: give them slots of their own"
-            )
-        tables.add((slot, one.source.place))
-    return found
 
 
 async def read_slots(role: DedicatedConnection, name: str | None = None) -> Sequence[SlotStatus]:

@@ -9,9 +9,10 @@ from streamfw.broker import Settlement, Subscription
 from streamfw.errors import BrokerRefused, BrokerUnavailable
 from streamfw.outcome import ACK, RELEASE, Drop, Retry
 from streamfw_postgres.consume.statements import Statements
+from streamfw_postgres.queue import LONGEST_CLAIM
 from streamfw_postgres.rowlock.attempt_journal import AttemptJournal
 from streamfw_postgres.rowlock.locked_claims import OwnClaimConnection, nothing
-from streamfw_postgres.rowlock.source import LONGEST_CLAIM, MessageTransaction, RowLockSource
+from streamfw_postgres.rowlock.source import MessageTransaction, RowLockSource
 from streamfw_postgres.rowlock.statements import LockStatements
 from streamfw_postgres.sessions.dedicated import Cut
 from tests.postgres.fakes import session, values_of

@@ -1,0 +1,36 @@
+"""How `PostgresConnection` offers the contracts of its stored features.
+
+A feature is a class that implements contracts of the core. The connection has one instance of it, and forwards each
+method of those contracts to that instance. Callers therefore keep talking to the connection, and a subclass of the
+connection can override any of these methods.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import TypeVar
+
+from streamfw.contracts.optional import Contract
+
+__all__ = ["forwarding"]
+
+C = TypeVar("C", bound=type)
+
+
+def forwarding(contracts: Iterable[type[Contract]]) -> Callable[[C], C]:
+    """Return a decorator that makes a class offer these contracts.
+
+    The class is registered with each contract and does not derive from it. `isinstance`, `Contract.of` and
+    `Broker.offers` accept the class all the same. It inherits no defaults, so the decorator raises `TypeError` unless
+    the class itself defines each public name of the contract.
+    """
+
+    def decorate(connection: C) -> C:
+        for contract in contracts:
+            missing = [name for name in vars(contract) if not name.startswith("_") and name not in vars(connection)]
+            if missing:
+                raise TypeError(f"{connection.__name__} must forward {contract.__name__}.{missing[0]} to its member")
+            contract.register(connection)
+        return connection
+
+    return decorate
