@@ -11,8 +11,24 @@ Theory of operation
     released slightly later.) Folding an abandoned entry counts a delivery for each of its rows.
 
     The rows of a dead claim are free at once, so another claim may take them before the entry is folded. Writing a new
-    entry therefore returns the ids in all abandoned ones. If a claim has taken some of these rows, it gives all its
-    rows back, folds, and claims again. So a handler always sees the right attempt.
+    entry therefore looks for abandoned ones with the same rows. If there are any, the claim gives all its rows back,
+    folds, and claims again. So a handler always sees the right attempt.
+
+    Deleted entries stay in the index while any session keeps an old snapshot, so that look must not read the whole
+    journal. An entry's token therefore begins with the highest id of its rows. There are three ranges of tokens:
+
+    ===================  ==========================  =========================================
+    tokens               entries                     a claim reads
+    ===================  ==========================  =========================================
+    from `_ONE_ROW`      with one row                those from its lowest to its highest id
+    from `_MANY_ROWS`    with several rows           those from its lowest id on
+    positive, at random  of releases up to 0.9       all
+    ===================  ==========================  =========================================
+
+    Those releases read every entry, whatever its token, and so does each tick. Entries with one row have their own
+    range, because priorities and fair queues take rows out of the order of their ids.
+
+    A process keeps the tokens of these claims until it folds:
 
     - *cut*: claims of this process whose connection was lost. They count as a delivery, but not as a crash.
     - *unbegun*: rows of such claims whose handler had not begun. They do not count.
@@ -33,11 +49,33 @@ from streamfw_postgres.sessions.dedicated import Cut, DedicatedConnection
 
 from .statements import LockStatements
 
-__all__ = ["AttemptJournal"]
+__all__ = ["AttemptJournal", "entry_token"]
 
 log = logging.getLogger("streamfw.postgres")
 # How often in a row claims give their rows back for abandoned entries.
 _REFUSALS = 50
+_ONE_ROW = -(2**63)
+_MANY_ROWS = -(2**62)
+# A token ends with the last digits of its transaction, which tell two claims of the same row apart.
+_TOKENS_PER_ID = 2**20
+_HIGHEST_ID = 2**42 - 1  # higher ids share its place, which is slower but still correct
+
+
+def entry_token(ids: Sequence[int], transaction: int) -> int:
+    """Return the token of the entry for the rows that a transaction has locked."""
+    start = _ONE_ROW if len(ids) == 1 else _MANY_ROWS
+    return _first_token(start, max(ids)) + transaction % _TOKENS_PER_ID
+
+
+def _first_token(start: int, row_id: int) -> int:
+    return start + min(row_id, _HIGHEST_ID) * _TOKENS_PER_ID
+
+
+def _search_bounds(ids: Sequence[int]) -> tuple[int, int, int]:
+    """Return where entries with any of these rows can be: the first and the last token of entries with one row, and the
+    first token of all others."""
+    last_with_one_row = _first_token(_ONE_ROW, max(ids)) + _TOKENS_PER_ID - 1
+    return _first_token(_ONE_ROW, min(ids)), last_with_one_row, _first_token(_MANY_ROWS, min(ids))
 
 
 class AttemptJournal:
@@ -75,8 +113,9 @@ class AttemptJournal:
     async def note(self, token: int, transaction: int, ids: Sequence[int]) -> Collection[int]:
         """Write an entry for a claim. Return those of its rows that are in abandoned entries. Raises `BrokerError`.
         Then the claim is void."""
+        bounds = _search_bounds(ids)
         try:
-            abandoned = await self._role.value(self._sql.note, self.consumer, token, str(transaction), ids)
+            abandoned = await self._role.value(self._sql.note, self.consumer, token, str(transaction), ids, *bounds)
         except BaseException as error:
             self.void.add(token)
             if isinstance(error, Cut):  # while the rows are locked, or another process would count the entry

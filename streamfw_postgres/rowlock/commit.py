@@ -60,7 +60,7 @@ class ClaimCommit:
         """Return the statement of `done`, with its values."""
         if self.journal is None:
             return self._locks.done, (ids,)
-        return self._locks.done_noted, (ids, self.journal.consumer, claim.token)
+        return self._locks.done_noted, (ids, self.journal.consumer, claim.entry)
 
     async def _settle_others(self, connection: Anyone, not_acked: list[NotAcked]) -> int:
         now = asyncio.get_running_loop().time()

@@ -75,7 +75,7 @@ class HeldClaims:
     def void(self, claim: LockedClaim) -> None:
         """Note that no handler has seen this claim, so its journal entry does not count."""
         if self.journal is not None:
-            self.journal.void.add(claim.token)
+            self.journal.void.add(claim.entry)
 
     def record(self, settlements: Sequence[Settlement]) -> list[Settlement]:
         """Record the outcomes. Return the settlements whose claim is over."""
@@ -221,7 +221,7 @@ class HeldClaims:
             text = "%r: the retries and dead letters of %d messages were lost with their connection"
             log.warning(text, self._source, len(claim.not_acked))
         if self.journal is not None:
-            self.journal.cut.add(claim.token)
+            self.journal.cut.add(claim.entry)
         self.over(claim)
         self._source.lost(self._source.out.lose(rest))
         self._locks_lost()

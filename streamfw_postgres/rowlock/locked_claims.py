@@ -71,11 +71,12 @@ class LockedClaim(Claim):
     - `until`: when the server may end the session.
     - `count`: number of unfinished rows. `finished`: ids of acknowledged rows. `not_acked`: other outcomes. `names`:
       versions by id. There are no deliveries here, because those refer to their claim.
+    - `entry`: the token of its entry in the journal of attempts, if it has one.
     - `open`: outcomes can still be recorded.
     - `over`: set when the transaction has ended. `lost`: it was rolled back by the server, so nothing took effect.
     """
 
-    __slots__ = ("count", "finished", "holder", "lost", "names", "not_acked", "open", "over", "timer")
+    __slots__ = ("count", "entry", "finished", "holder", "lost", "names", "not_acked", "open", "over", "timer")
     leased = False
 
     def __init__(self, holder: ClaimConnection, until: float) -> None:
@@ -83,6 +84,7 @@ class LockedClaim(Claim):
         self.names: dict[int, Version] = {}
         self.holder = holder
         self.count = 0
+        self.entry = 0
         self.finished: list[int] = []
         self.not_acked: list[NotAcked] = []
         self.open = True

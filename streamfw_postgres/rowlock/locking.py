@@ -16,6 +16,7 @@ from streamfw_postgres.consume.host import Host
 from streamfw_postgres.consume.range_starts import RangeStarts
 from streamfw_postgres.schema.headers import ASKING
 
+from .attempt_journal import AttemptJournal, entry_token
 from .held import HeldClaims
 from .locked_claims import ClaimConnection, HandlerClaimConnection, LockedClaim, nothing
 from .statements import LockStatements
@@ -92,10 +93,9 @@ class RowLocker:
         claim = holder.claim = LockedClaim(holder, time.monotonic() + holder.longest_idle)
         try:
             rows = await self._locked(holder, want, inline)
-            ids = [row[_ID] for row in rows] if journal else []
             if not rows or self._connections.is_stopped or self._needs_care(rows, holder):
                 await holder.end(claim, nothing)
-            elif journal and not await journal.admit(claim.token, rows[0][_TRANSACTION], ids, self._subscription):
+            elif journal and not await self._write_entry(journal, claim, rows):
                 await self._held.conclude(claim)  # before folding, which skips locked rows
                 await journal.fold_after_refusal()
                 return Claimed([])
@@ -120,6 +120,13 @@ class RowLocker:
         self._range_starts.short()
         await self._connections.rest()
         return Claimed([], some=False)
+
+    async def _write_entry(self, journal: AttemptJournal, claim: LockedClaim, rows: list[asyncpg.Record]) -> bool:
+        """List the rows of a claim in the journal. Return False if the crash of an earlier claim is not counted yet."""
+        ids = [row[_ID] for row in rows]
+        transaction = rows[0][_TRANSACTION]
+        claim.entry = entry_token(ids, transaction)
+        return await journal.admit(claim.entry, transaction, ids, self._subscription)
 
     async def _locked(self, holder: ClaimConnection, want: int, inline: int) -> list[asyncpg.Record]:
         sql = self.sql.claim if self._held.journal is None else self.sql.claim_for_journal

@@ -48,14 +48,19 @@ _LOCKED = {
     "fence": "",
 }
 
-# $1 consumer, $2 token, $3 transaction, $4 ids. Returns the ids in all abandoned entries. It need not wait for the
-# disk: a crash of the *server* ends the session as well, and only forgets that a delivery had begun.
+# $1 consumer, $2 token, $3 transaction, $4 ids. Returns the ids in the abandoned entries with tokens from $5 to $6, or
+# from $7 on. It need not wait for the disk: a crash of the *server* ends the session as well, and only forgets that a
+# delivery had begun. The subqueries hide the bounds, or the server would plan the statement for each claim.
 _NOTE = """
 with hurry as materialized (select set_config('synchronous_commit', 'off', true)),
 noted as (
   insert into {schema}.claim_journal (consumer, token, xid, ids) select $1, $2, $3::text::xid8, $4::bigint[] from hurry)
-select coalesce(array_agg(i.id), '{}') from {schema}.claim_journal j cross join unnest(j.ids) i (id)
-where j.consumer = $1 and {abandoned}"""
+select coalesce(array_agg(i.id), '{}') from (
+  select xid, ids from {schema}.claim_journal
+  where consumer = $1 and token between (select $5::bigint) and (select $6::bigint)
+  union all
+  select xid, ids from {schema}.claim_journal where consumer = $1 and token >= (select $7::bigint)) j
+cross join unnest(j.ids) i (id) where {abandoned}"""
 
 # $1 consumer, $2 tokens of claims that only lost their connection, $3 tokens of claims that no handler has seen, $4
 # rows of $2 whose handler had not begun. The last two do not count. Counts a delivery for each row in abandoned

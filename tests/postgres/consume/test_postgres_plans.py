@@ -267,7 +267,7 @@ STATEMENTS: dict[str, tuple[str, str, int | None]] = {
     "reschedule": ("text, text, text, float8", "'q', null, 'key', 5", CALL),
     "sweep_unique": ("text, text", "'', ''", CALL),
     "lock_withdraw": ("int, bigint", "1, 42", 1000),
-    "lock_note": ("int, bigint, text, bigint[]", f"1, 99, '5', {SOME}", 200),
+    "lock_note": ("int, bigint, text, bigint[], bigint, bigint, bigint", f"1, 99, '5', {SOME}, -9, -8, -7", 200),
     "lock_fold": ("int, bigint[], bigint[], bigint[]", "1, array[7], array[8], array[9]", 8000),
 }
 

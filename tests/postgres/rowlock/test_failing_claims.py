@@ -95,7 +95,7 @@ async def test_only_the_successes_of_a_lost_claim_count(fault, caplog):
         process.connection.execute.side_effect = Cut(fault) if fault == "cut commit" else BrokerRefused(fault)
         await asyncio.sleep(LONGEST_CLAIM + 0.001)
     assert [row.lost for row in (succeeding, failing, unbegun)] == [True] * 3
-    assert (process.journal.cut, process.journal.unbegun) == ({done.claim.token}, {5})
+    assert (process.journal.cut, process.journal.unbegun) == ({done.claim.entry}, {5})
     assert process.role.terminate.called is (fault != "cut")
     assert bool(source._claimer.unanswered.due) is (fault == "cut commit")
     assert source._timing.begin_tick() is not None

@@ -106,6 +106,50 @@ async def test_a_delivery_that_died_is_counted_before_the_next_one(on: Kit) -> N
     await eventually(lambda: _empty(on))
 
 
+@pytest.mark.parametrize("first_id", [1, 2**42 - 2, 2**62])
+@pytest.mark.parametrize(("lost", "wanted"), [(1, 1), (1, 3), (3, 1), (3, 2)])
+async def test_a_crash_counts_after_claims_with_higher_ids(on: Kit, lost: int, wanted: int, first_id: int) -> None:
+    source, other = await opened(on), await opened(on)
+    await on.sql.execute("select setval('streamfw.message_id_seq', $1, false)", first_id)
+    await on.publish("q", *[b"early"] * lost, b"late")
+    await fetch(source, lost)
+    await ack(other, await fetch(other, 1))
+    await other.commit_finished()
+    await on.publish("q", b"new", b"new")
+    await abandon(source)
+    await eventually(lambda: _let_go(on, 0))
+    other._timing.tick_at = float("inf")
+    other._range_starts.clear()
+    other.wake()
+    first, *_ = await asyncio.wait_for(fetch(other, wanted), BEFORE_TIMERS)
+    assert (first.id, first.attempt) == (first_id, 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("size", "is_backwards"), [(1, False), (1, True), (3, False)])
+async def test_claims_pass_no_dead_entries(on: Kit, size: int, is_backwards: bool) -> None:
+    """Backwards: priorities and fair queues take rows out of the order of their ids."""
+    claims = 200
+    source = await opened(on)
+    source._claimer.fold = None  # a tick passes all of them, and the number of ticks depends on the machine
+    priorities = [number * is_backwards for number in range(claims * size)]
+    await on.connection.publish([outgoing("q", priority=priority) for priority in priorities])
+    async with on.sql.transaction(isolation="repeatable_read"):
+        await on.count()  # takes the snapshot, as pg_dump does
+        for _ in range(claims):
+            await ack(source, await fetch(source, size))
+            await source.commit_finished()
+    await on.connection.close()  # a session reports its statistics when it ends
+    counts = """select n_tup_ins, n_tup_del, idx_tup_read from pg_stat_user_tables t
+        join pg_stat_user_indexes using (relid) where t.relname = 'claim_journal'"""
+
+    async def reported():
+        return tuple(await on.sql.fetchrow(counts))[:2] == (claims, claims)
+
+    await eventually(reported)
+    assert (await on.sql.fetchrow(counts))["idx_tup_read"] < 5 * claims
+
+
 async def test_an_idle_source_folds_at_its_tick(on: Kit) -> None:
     source, other = await opened(on), await opened(on)
     await on.publish("q", b"1")
