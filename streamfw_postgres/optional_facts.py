@@ -101,7 +101,8 @@ _FACTS: Final = {
     "pg_stat_wal_receiver": _view("pg_stat_wal_receiver", "a standby's connection to its primary is not checked"),
     "pg_stat_activity": _view("pg_stat_activity", "the connections and transactions of others are not checked"),
     "pg_stat_user_tables": _view("pg_stat_user_tables", "dead rows and vacuums are not shown"),
-    "pg_prepared_xacts": _view("pg_prepared_xacts", "prepared transactions that delay a new slot are not named"),
+    "pg_stat_progress_vacuum": _view("pg_stat_progress_vacuum", "a running vacuum may be blamed for dead rows"),
+    "pg_prepared_xacts": _view("pg_prepared_xacts", "prepared transactions that delay a slot or vacuum are not named"),
     **{
         name: _value(
             f"{name}(t)", "bigint", "changes that wait for a standby may not be noticed", "from (select 0::oid t) x"

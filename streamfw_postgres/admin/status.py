@@ -11,6 +11,7 @@ from streamfw_postgres.schema.row_states import LOCKS_SQL, counts_of
 from streamfw_postgres.sessions.dedicated import DedicatedConnection
 
 from .queues import COUNTS_SQL
+from .vacuum_horizon import read_horizon
 
 __all__ = ["QUEUES_SQL", "TABLE_SQL", "QueueStatus", "Status", "TableStatus", "read_status"]
 
@@ -31,13 +32,9 @@ select (select max(version) from {schema}.migration) as version,
   pg_total_relation_size('{schema}.message'::regclass) as bytes,
   coalesce(s.n_live_tup, 0) as live_rows, coalesce(s.n_dead_tup, 0) as dead_rows,
   extract(epoch from now() - greatest(s.last_vacuum, s.last_autovacuum))::float8 as vacuumed,
-  coalesce((select max(age(backend_xmin)) from pg_stat_activity where pid <> pg_backend_pid()), 0)::bigint as xmin_age,
   coalesce((select extract(epoch from now() - min(xact_start)) from pg_stat_activity
-    where xact_start is not null and pid <> pg_backend_pid() and backend_type = 'client backend'), 0)::float8 as oldest,
-  (select format('pid %s (%s, %s)', pid, coalesce(nullif(application_name, ''), 'unnamed'),
-      coalesce(state, backend_type, 'role ' || usename, 'the server'))
-    from pg_stat_activity where backend_xmin is not null and pid <> pg_backend_pid()
-    order by age(backend_xmin) desc limit 1) as holder
+    where xact_start is not null and pid <> pg_backend_pid() and backend_type = 'client backend'), 0)::float8
+    as oldest_transaction
 from (select 1) x left join pg_stat_user_tables s on s.relid = '{schema}.message'::regclass"""
 
 
@@ -67,9 +64,10 @@ class QueueStatus(msgspec.Struct, frozen=True):
 class TableStatus(msgspec.Struct, frozen=True):
     """The table of messages: sizes in bytes and rows. `vacuumed`: seconds since the last vacuum (None: never).
 
-    `xmin_age` (transactions) and `oldest_transaction` (seconds) show whether an open transaction prevents dead rows
-    from being removed. `held_by`: the session with the oldest snapshot, if there is one. Without the role
-    ``pg_read_all_stats``, `oldest_transaction` counts only the sessions of the user's own roles.
+    `held_by`: the session, prepared transaction, standby or replication slot that keeps vacuum from removing dead rows,
+    if there is one. `xmin_age`: for how many transactions it has done so. `oldest_transaction`: the seconds since the
+    oldest open transaction of the server began. Without the role ``pg_read_all_stats``, that counts only the sessions
+    of the user's own roles.
     """
 
     version: int
@@ -93,7 +91,8 @@ async def read_status(role: DedicatedConnection, schema: str) -> Status:
     """Read the status. Raises `BrokerError`."""
     queues = await role.fetch(placed(QUEUES_SQL, schema))
     (table,) = await fetch_facts(role, placed(TABLE_SQL, schema))
-    return Status(tuple(map(_status_of, queues)), TableStatus(*table))
+    horizon = await read_horizon(role)
+    return Status(tuple(map(_status_of, queues)), TableStatus(**table, xmin_age=horizon.age, held_by=horizon.holder))
 
 
 def _status_of(row: asyncpg.Record) -> QueueStatus:

@@ -234,7 +234,7 @@ def _show_table(facts: dict[str, object]) -> None:
     shown = table("", "", title="Table")
     shown.show_header = False
     for name, value in facts.items():
-        shown.add_row(name.replace("_", " "), _cell(name, value))
+        shown.add_row(name.replace("_", " "), cell(_cell(name, value)))
     console().print(shown)
 
 
