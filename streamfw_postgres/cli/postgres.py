@@ -36,6 +36,7 @@ from streamfw_postgres.admin.explain import Explained
 from streamfw_postgres.broker import PostgresBroker
 from streamfw_postgres.broker import migrate as migrate_schema
 from streamfw_postgres.connection import PostgresConnection
+from streamfw_postgres.schema.migrate import check_sequences
 from streamfw_postgres.schema.queues import QUEUES
 from streamfw_postgres.wal.change import LogSource
 
@@ -70,6 +71,17 @@ def migrate(
             say(f"created the tables in schema {target.schema!r}")
         else:
             show_steps(steps, plan, "applied", "\n\n")
+        asyncio.run(_warn_of_sequences(target))
+
+
+async def _warn_of_sequences(broker: PostgresBroker) -> None:
+    database = broker.database()
+    try:
+        await database.start()
+        for text in await check_sequences(database.connect, broker.schema):
+            warn(text)
+    finally:
+        await database.stop()
 
 
 @commands.command("status")

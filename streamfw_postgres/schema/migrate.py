@@ -15,8 +15,9 @@ from streamfw_postgres.sessions.settings import OURS
 from . import migrations
 from .identifiers import quoted
 from .migrations import Part, check_version, current_version
+from .sequences import sequence_warnings
 
-__all__ = ["migrated", "planned", "require"]
+__all__ = ["check_sequences", "migrated", "planned", "require"]
 
 
 async def planned(connect: Connector, schema: str, parts: Sequence[Part]) -> list[str]:
@@ -36,6 +37,12 @@ async def migrated(connect: Connector, schema: str, part: Part, tries: int = 10)
             return []
         applied = await migrations.apply(connection, schema, part, tries)
         return [f"{part.name} {m.version}: {m.title}" for m in applied]
+
+
+async def check_sequences(connect: Connector, schema: str) -> list[str]:
+    """Return a warning for each identity sequence that is behind its table. Raises `BrokerError`."""
+    async with _session(connect, schema) as connection:
+        return await sequence_warnings(connection, schema)
 
 
 async def require(role: DedicatedConnection, connect: Connector, schema: str, part: Part, migrates: bool) -> None:

@@ -1,0 +1,117 @@
+"""The manual's steps of a move by logical replication, and the warning of ``migrate`` about sequences."""
+
+import asyncio
+import os
+import subprocess
+from dataclasses import replace
+from datetime import timedelta
+
+import pytest
+
+from streamfw import App, subscriber
+from streamfw_postgres import PostgresBroker, Queue, migrate
+from streamfw_postgres.schema.identifiers import quoted
+from tests.commands.cli_kit import commands_on
+from tests.helpers import eventually
+from tests.newcomer.blocks import ROOT, Page
+from tests.services.postgres import NEWEST, own
+
+pytestmark = [pytest.mark.slow, pytest.mark.postgres]
+
+
+@pytest.fixture
+def warnings_of(tmp_path, monkeypatch):
+    async def run_migrate(url, *options):
+        run = commands_on(url, tmp_path, monkeypatch, columns=80)
+        code, _, error = await asyncio.to_thread(run, "postgres", "migrate", *options)
+        assert code == 0, error
+        return error.splitlines()
+
+    return run_migrate
+
+
+def statement_in(warning):
+    return warning.partition("and run: ")[2]
+
+
+async def test_a_key_keeps_its_order_through_the_steps_of_the_manual(own_postgres, services_directory, warnings_of):
+    blocks = Page(ROOT / "docs/brokers/postgres-operation.md").blocks
+    steps = [block.code for block in blocks if "$NEW" in block.code or " move" in block.code]
+    create_tables, publish, subscribe, unsubscribe, copy_sequences = steps
+    handled = []
+
+    @subscriber(Queue("orders", history=timedelta(days=1)), ordered_by="key")
+    async def ship(order: int) -> None:
+        handled.append(order)
+
+    async def send(server, *orders):
+        async with App(broker=server.dsn).running() as app:
+            await app.publish_many("orders", orders, key="anna")
+
+    async def handle(server, count):
+        async with App(ship, broker=server.dsn).running():
+            await eventually(lambda: len(handled) == count)
+
+    def shell(command):
+        variables = {"PATH": f"{own_postgres.binaries}:{os.environ['PATH']}", "OLD": old.dsn, "NEW": new.dsn}
+        done = subprocess.run(["bash", "-o", "pipefail", "-c", command], env=variables, capture_output=True, text=True)
+        assert (done.returncode, done.stderr) == (0, "")
+
+    with own(NEWEST, services_directory) as target:
+        old, new = own_postgres.facts, target.facts
+        await migrate(PostgresBroker(old.dsn))
+        await send(old, 1, 2, 3, 4)
+        await handle(old, 4)
+        await send(old, 5, 6, 7)
+
+        shell(create_tables)
+        await old.administer(publish)
+        await new.administer(subscribe.replace("OLD", old.dsn))
+        sql = await new.connect()
+        await eventually(lambda: sql.fetchval("select bool_and(srsubstate = 'r') from pg_subscription_rel"), 120)
+        await sql.execute(unsubscribe)
+        await sql.close()
+        assert ["message_id_seq" in line for line in await warnings_of(new.dsn)] == [False, True]
+        shell(copy_sequences)
+        assert await warnings_of(new.dsn) == []
+
+        await send(new, 8, 9, 10)
+        await handle(new, 10)
+    assert handled == list(range(1, 11))
+
+
+@pytest.mark.parametrize("schema", ["streamfw", "o'[b] \"x"])
+async def test_the_printed_statement_mends_each_sequence(database, warnings_of, schema, monkeypatch):
+    monkeypatch.setenv("STREAMFW_BROKERS__DEFAULT__SCHEMA", schema)
+    assert await warnings_of(database.dsn, "--plan") == await warnings_of(database.dsn) == []
+    sql = await database.connect()
+    await sql.execute(f"""set search_path = {quoted(schema)};
+        select ensure_queue('q');
+        insert into message (consumer, message_id, body) values (1, 'm', '');
+        insert into journal (log, grp) values ('q', 'g');
+        insert into log (name, intake, starts) values ('q', 1, '{{}}');
+        reset search_path""")
+    assert await warnings_of(database.dsn) == []
+    identities = await sql.fetch("select attrelid::regclass::text from pg_attribute where attidentity <> ''")
+    for (table,) in identities:
+        await sql.execute(f"alter table {table} alter id restart")
+    warnings = await warnings_of(database.dsn)
+    assert len(warnings) == len(identities)
+    assert await warnings_of(database.dsn, "--plan") == warnings
+    for warning in warnings:
+        await sql.execute(statement_in(warning))
+    assert await warnings_of(database.dsn) == []
+    await sql.close()
+
+
+@pytest.mark.usefixtures("migrated")
+@pytest.mark.parametrize("readable", ["tables", "sequences"])
+async def test_it_is_silent_without_the_right_to_look(database, warnings_of, readable):
+    role = database.database
+    await database.administer(f"""create role {role} login password 'x'; grant usage on schema streamfw to {role};
+        grant select on all tables in schema streamfw to {role};
+        revoke select on streamfw.message from {role};
+        grant select on {"streamfw.message" if readable == "tables" else "streamfw.message_id_seq"} to {role};
+        insert into streamfw.message (id, consumer, message_id, body) overriding system value values (9, 1, 'm', '')""")
+    assert len(await warnings_of(database.dsn)) == 1
+    assert await warnings_of(replace(database, user=role, password="x").dsn) == []
