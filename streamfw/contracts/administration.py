@@ -131,7 +131,7 @@ class Administration(Contract):
 
     def allow_estimates(self) -> None:
         """Let later calls of `queues` on this connection estimate `in_work` and `oldest` of long queues, if that is
-        cheaper. The dashboard does this, because it asks often."""
+        cheaper. The dashboard does this, because it asks often, and ``status`` does it for a very large table."""
 
     @abstractmethod
     async def peek(self, subscription: Subscription, limit: int = 100) -> Sequence[Message]:

@@ -9,6 +9,7 @@ from streamfw.contracts.administration import Finished, MessageHistory, Pausing
 from streamfw_postgres.access import Access
 from streamfw_postgres.history.reading import read_history
 from streamfw_postgres.history.tables import HISTORY
+from streamfw_postgres.schema.identifiers import placed
 
 from .commands import table_refusal
 from .explain import Explained, explain
@@ -61,6 +62,12 @@ class StandardTableCommands(Pausing, MessageHistory):
         """Execute a subscriber's statements for up to 100 messages, undo all changes, and return the query plans."""
         self._access.check_open()
         return await explain(self._role, self._access.statements, self._schema, name, group)
+
+    async def has_more_rows_than(self, count: int) -> bool:
+        """Return whether the table of messages has more than `count` rows. Reads only that many index entries."""
+        self._access.check_open()
+        sql = placed("select exists (select from {schema}.message offset $1)", self._schema)
+        return bool(await self._role.value(sql, count))
 
     async def status(self) -> Status:
         """Return the depth, age and health of every queue. This reads the index entries of all messages, so do not call

@@ -308,3 +308,22 @@ def test_the_inbox(run: Run, database: Postgres) -> None:
     assert "orders" in run("postgres", "inbox")[1]
     assert run("postgres", "inbox", "--prune", "2") == (0, "Marks removed: 1.\n", "")
     assert json.loads(run("postgres", "inbox", "--json")[1])[0]["handled"] == 1
+
+
+def test_status_estimates_beyond_many_rows_and_says_so(run, database, monkeypatch):
+    monkeypatch.setattr("streamfw.cli.status._MANY_ROWS", 3)
+    assert run("postgres", "migrate")[0] == 0
+    execute(database, "select streamfw.register_group('orders', 'shop')")
+    insert = "insert into streamfw.message (consumer, message_id, body) select 1, g, '' from generate_series(1, {}) g"
+    execute(database, insert.format(3))
+    _, out, error = run("status", "--json")
+    (exact,) = json.loads(out)
+    assert (exact["waiting"], error) == (3, "")
+
+    execute(database, insert.format(1))
+    monkeypatch.setattr("streamfw_postgres.admin.queues.WAITING_SQL", "select 1 / 0")
+    _, out, error = run("status", "--json")
+    (estimated,) = json.loads(out)
+    assert estimated["waiting"] == 4
+    assert "more than 3 messages" in error and "estimates" in error
+    assert {key: type(value) for key, value in estimated.items()} == {key: type(value) for key, value in exact.items()}
