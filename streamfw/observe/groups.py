@@ -78,7 +78,12 @@ async def read_behind_keys(connection: Connection, queue: Depth, subscription: S
 def with_unstarted(
     queue: Depth, retries: Sequence[RetryingMessage], processes: Sequence[SubscriberActivity], behind: BehindKeys
 ) -> Depth:
-    """Return a queue with `Depth.unstarted`, and with the age of these messages. `processes`: those of its group."""
+    """Return a queue with `Depth.unstarted`, and with the age of these messages. `processes`: those of its group.
+
+    The report of a process is also a sign of a consumer. A database itself gets such a sign only once a minute.
+    """
+    if queue.unread and any(not process.paused for process in processes):
+        queue = msgspec.structs.replace(queue, unread=0.0)
     ages = [one.gauges.get("oldest_seconds", 0.0) for one in processes if one.gauges.get("unstarted")]
     if behind.due < math.inf:
         ages.append(time.time() - behind.due)

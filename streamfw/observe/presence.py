@@ -91,11 +91,18 @@ async def read_listed(connection: Connection, app: str | None, broker: str) -> l
             row = msgspec.json.decode(zlib.decompressobj().decompress(stored.report, _LARGEST), type=Row)
         except (zlib.error, msgspec.DecodeError, UnicodeError):  # perhaps of a later release
             continue
+        row = replace(row, report=_with_states_by_rate(row.report))
         if app is None:
             found.append(Listed(stored.age, _only_local(row, broker)))
         elif row.app == app:
             found.append(Listed(stored.age, row.report))
     return found
+
+
+def _with_states_by_rate(report: Report) -> Report:
+    activity = report.activity
+    subscribers = tuple(subscriber.at_rate(subscriber.handled_rate or 0.0) for subscriber in activity.subscribers)
+    return replace(report, activity=replace(activity, subscribers=subscribers))
 
 
 def _only_local(row: Row, broker: str) -> Report:

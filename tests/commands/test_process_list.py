@@ -361,3 +361,16 @@ def test_each_worker_has_a_row_and_a_frozen_one_falls_silent(url, tmp_path, monk
             os.kill(frozen, signal.SIGCONT)
         assert str(other) in shown()
         assert running.end() == 0
+
+
+@on_databases
+async def test_a_queue_with_quick_handlers_is_working_and_has_a_consumer(url, monkeypatch):
+    """Each report falls between two messages, and the database hears of the consumer only once a minute."""
+    monkeypatch.setattr(listing, "_rate", lambda before, now, seconds, *counters: 37.0 * ("acked" in counters))
+    app = shop(url)
+    async with app.running(), visiting(shop(url)) as visitor:
+        page = await visitor.sees("/queue?name=orders&group=shop", "orders working")
+        await eventually(lambda: visitor.dashboard._site.queues[0].depth.unread == 0)
+        assert "Consumer last seen" not in text_of(await visitor.get(page.url))
+        (queue,) = [row for row in json.loads(await status(app, "--json")) if row["group"]]
+        assert (queue["state"], queue["unread"]) == ("working", 0)

@@ -110,6 +110,14 @@ def test_rates_add_processes_and_ignore_restarts():
     assert (flow.handled, flow.now) == (0, [])
 
 
+def test_a_subscriber_is_idle_only_if_it_has_handled_nothing_since_its_last_report():
+    rates, states = Rates(), []
+    for at, acked in enumerate([0, 37, 37]):
+        rates.add(float(at), {"a": [report(1, acked, diagnosis=Diagnosis("idle", "no message waits"))]})
+        states += [flow.diagnosis.state for flow in rates.flows.values()]
+    assert states == ["idle", "working", "idle"]
+
+
 def test_a_chart_keeps_its_peak_when_it_leaves_points_out():
     drawn = chart([[(at, 700 if at == 301 else 0) for at in range(600)]], now=600, most=40)
     assert (drawn.top, drawn.seconds) == (800, 600)
