@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import AsyncExitStack, aclosing
+from dataclasses import dataclass, field
 from typing import Annotated, Generic, TypeVar
 
 import msgspec
@@ -14,7 +15,7 @@ import typer
 from streamfw.broker import Broker, Connection, DeadLetters, Subscription
 from streamfw.contracts.administration import Administration
 from streamfw.errors import BrokerError
-from streamfw.jobs.keys import key_of
+from streamfw.jobs.keys import THEN, key_of
 from streamfw.jobs.letters import look_up
 from streamfw.jobs.lookup import store_of
 from streamfw.jobs.requeues import reopening
@@ -23,7 +24,6 @@ from streamfw.observe.depths import Depth
 from streamfw.observe.error_groups import by_error
 from streamfw.observe.messages import (
     OF_LETTERS,
-    all_of,
     error_of,
     group_of,
     is_dead_letter,
@@ -84,6 +84,29 @@ class _Answer(Generic[T]):
 
     value: T
     meant: str | None
+
+
+@dataclass
+class _Tally:
+    """What a command has to know about its letters, without their headers and bodies, which may not fit into memory.
+
+    `ids`: the number of letters with each id. `alive`: the same for messages that are no dead letters. `groups`: the
+    groups that failed. `finals`: the letters that may be the final messages of sets.
+    """
+
+    ids: Counter[str] = field(default_factory=Counter)
+    alive: Counter[str] = field(default_factory=Counter)
+    groups: set[str] = field(default_factory=set)
+    finals: list[Message] = field(default_factory=list)
+
+    def add(self, letters: Iterable[Message]) -> None:
+        for letter in letters:
+            self.ids[letter.message_id] += 1
+            self.groups.add(group_of(letter))
+            if _is_alive(letter):
+                self.alive[letter.message_id] += 1
+            if letter.message_id.endswith(THEN):
+                self.finals.append(msgspec.structs.replace(letter, body=b""))
 
 
 class _Where(msgspec.Struct, frozen=True):
@@ -202,12 +225,13 @@ def list_letters(
     """List the oldest dead letters: id, time, origin, attempt and error. A Django task's origin is its name."""
     end = skip + limit + 1
 
-    def chosen(some: Sequence[Message]) -> list[Message]:
-        return [one for one in matching(some, search or "") if not task or task_of(one) == task]
+    def is_wanted(letter: Message) -> bool:
+        return bool(matching([letter], search or "")) and (not task or task_of(letter) == task)
 
     async def page(found: DeadLetters) -> Sequence[Message]:
-        read = all_of(found, lambda some: len(chosen(some)) >= end) if search or task else found.list(end)
-        return chosen(await read)[skip:end]
+        if search or task:
+            return (await found._oldest(end, is_wanted))[skip:]
+        return (await found.list(end))[skip:]
 
     where = _Where(name, broker, app, group)
     answer = where.do(page)
@@ -325,15 +349,19 @@ def requeue(
 
 async def _requeue_matching(found: DeadLetters, name: str, search: str) -> None:
     """Brokers requeue by id. So a letter stays if another one has its id and does not match."""
-    letters = await all_of(found, lambda some: False)
-    wanted = matching(letters, search)
+    wanted = _Tally()
+    others: set[str] = set()
+    async for page in found._pages():
+        for letter in page:
+            if matching([letter], search):
+                wanted.add([letter])
+            else:
+                others.add(letter.message_id)
     _only_dead_letters(name, wanted, "put back")
-    matches = Counter(letter.message_id for letter in wanted)
-    others = Counter(letter.message_id for letter in letters) - matches
-    chosen = [message_id for message_id in matches if message_id not in others]
+    chosen = [message_id for message_id in wanted.ids if message_id not in others]
     done = await found.requeue(chosen) if chosen else 0
     _tell(done, "put back", name, chosen, wanted)
-    if shared := [letter.message_id for letter in wanted if letter.message_id in others]:
+    if shared := [message_id for message_id in wanted.ids.elements() if message_id in others]:
         raise CommandError(
             f"{len(shared)} left in {name}, because letters that do not match have the same ids, as when two groups "
             f"fail on one message. --id and --all put those back too. The ids: {first_few(shared)}"
@@ -367,21 +395,21 @@ def purge(
 
     async def discard(found: DeadLetters) -> None:
         if force:
-            _tell(await found.purge(chosen), "discarded", name, chosen, ())
+            _tell(await found.purge(chosen), "discarded", name, chosen, _Tally())
             return
-        seen = [one for one in await all_of(found, lambda some: False) if chosen is None or one.message_id in chosen]
+        seen = await _tally(found, chosen)
         _only_dead_letters(name, seen, "discarded")
-        alive = {one.message_id for one in seen if _is_alive(one)}
-        if not alive:
-            done = await found.purge(chosen) if seen else 0
-            purged.extend(seen)
+        if not seen.alive:
+            done = await found.purge(chosen) if seen.ids else 0
+            purged.extend(seen.finals)
             _tell(done, "discarded", name, chosen, seen)
             return
-        dead = sorted({one.message_id for one in seen} - alive)  # brokers purge by id
+        dead = sorted(seen.ids.keys() - seen.alive.keys())  # brokers purge by id
         done = await found.purge(dead) if dead else 0
-        purged.extend(one for one in seen if one.message_id not in alive)
+        purged.extend(letter for letter in seen.finals if letter.message_id not in seen.alive)
         say(f"{done} discarded.")
-        text = f"{len(seen) - done} left in {name}: no dead letters, or they share such an id; --force discards them"
+        left = seen.ids.total() - done
+        text = f"{left} left in {name}: no dead letters, or they share such an id; --force discards them"
         if chosen is not None:
             raise CommandError(text)
         say(text, "yellow")
@@ -397,7 +425,7 @@ def _is_the_wrong_name(where: _Where) -> bool:
     wait at another name. Raises `CommandError` if there is no such queue, or if its messages are no dead letters."""
     answer = where.do(lambda found: _seen(found, None), "purge", "--all")
     _only_dead_letters(where.name, answer.value, "discarded")
-    return answer.meant is not None and not answer.value
+    return answer.meant is not None and not answer.value.ids
 
 
 def _chosen(ids: Sequence[str] | None, all_: bool, verb: str) -> list[str] | None:
@@ -412,20 +440,35 @@ def _as_options(ids: Sequence[str] | None) -> list[str]:
     return [f"--id={one}" for one in ids or ()]
 
 
-async def _seen(found: DeadLetters, chosen: Sequence[str] | None) -> Sequence[Message]:
-    """Return the chosen letters that are there, up to a limit."""
-    if chosen is None:
-        return await found.list(100)
-    letters = await all_of(found, lambda some: False, most=_LOOKED_AT)
-    return [letter for letter in letters if letter.message_id in chosen]
+async def _seen(found: DeadLetters, chosen: Sequence[str] | None) -> _Tally:
+    """Count the chosen letters that are there, up to a limit."""
+    if chosen is not None:
+        return await _tally(found, chosen, most=_LOOKED_AT)
+    seen = _Tally()
+    seen.add(await found.list(100))
+    return seen
 
 
-def _only_dead_letters(name: str, letters: Sequence[Message], what: str) -> None:
+async def _tally(found: DeadLetters, chosen: Sequence[str] | None, most: float = math.inf) -> _Tally:
+    """Count the letters with these ids (None: all). Stop reading after about `most` letters."""
+    wanted = None if chosen is None else set(chosen)
+    seen = _Tally()
+    read = 0
+    async with aclosing(found._pages()) as pages:
+        async for page in pages:
+            seen.add(letter for letter in page if wanted is None or letter.message_id in wanted)
+            read += len(page)
+            if read >= most:
+                break
+    return seen
+
+
+def _only_dead_letters(name: str, seen: _Tally, what: str) -> None:
     """Refuse a name that is not a dead-letter queue, so that a typing mistake does not empty a live queue."""
-    alive = sum(map(_is_alive, letters))
+    alive = seen.alive.total()
     if alive and not name.endswith(".dead"):
         raise CommandError(
-            f"{alive} of the first {len(letters)} messages in {name} are no dead letters; nothing was {what}"
+            f"{alive} of the first {seen.ids.total()} messages in {name} are no dead letters; nothing was {what}"
             f"{_where_to_look(name)}"
         )
 
@@ -438,14 +481,14 @@ def _where_to_look(name: str) -> str:
     return "." if name.endswith(".dead") else f". `{proposed('dlq')}` shows where dead letters are."
 
 
-def _tell(done: int, what: str, name: str, chosen: Sequence[str] | None, seen: Sequence[Message]) -> None:
-    groups = sorted({group_of(letter) for letter in seen})
-    if chosen is not None and done == len(seen) and len(groups) > 1:
+def _tell(done: int, what: str, name: str, chosen: Sequence[str] | None, seen: _Tally) -> None:
+    groups = sorted(seen.groups)
+    if chosen is not None and done == seen.ids.total() and len(groups) > 1:
         say(f"{done} {what}, of {len(groups)} groups: {', '.join(map(one_line, groups))}.")
     else:
         say(f"{done} {what}.")
     if chosen is not None and done < len(chosen):
         why = f"not in {name} (any more)"
-        if what != "discarded" and any(map(_is_alive, seen)):
+        if what != "discarded" and seen.alive:
             why += ", or without an origin to go back to"
         raise CommandError(f"{len(chosen) - done} of {len(chosen)} ids could not be {what}: {why}")

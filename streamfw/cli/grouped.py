@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import aclosing
 from typing import Protocol, runtime_checkable
 
 from streamfw.broker import DeadLetters
 from streamfw.message import Message
-from streamfw.observe.messages import all_of, group_of
+from streamfw.observe.messages import group_of
 
 from .output import CommandError
 
@@ -37,8 +38,15 @@ class _OfGroup(DeadLetters):
         self._found, self._group = found, group
 
     async def list(self, limit: int = 100) -> Sequence[Message]:
-        letters = await all_of(self._found, lambda some: len(self._mine(some)) >= limit)
-        return self._mine(letters)[:limit]
+        return await self._oldest(limit, lambda letter: True)
+
+    async def _oldest(self, limit: int, is_wanted: Callable[[Message], bool]) -> Sequence[Message]:
+        return await self._found._oldest(limit, lambda letter: group_of(letter) == self._group and is_wanted(letter))
+
+    async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
+        async with aclosing(self._found._pages()) as pages:
+            async for page in pages:
+                yield self._mine(page)
 
     async def _with_ids(self, message_ids: Sequence[str]) -> Sequence[Message] | None:
         letters = await self._found._with_ids(message_ids)
@@ -56,13 +64,16 @@ class _OfGroup(DeadLetters):
         return [letter for letter in letters if group_of(letter) == self._group]
 
     async def _ids(self, chosen: Sequence[str] | None) -> Sequence[str]:
-        groups: defaultdict[str, set[str]] = defaultdict(set)
-        for letter in await all_of(self._found, lambda some: False):
-            if chosen is None or letter.message_id in chosen:
-                groups[letter.message_id].add(group_of(letter))
-        ids = [key for key, who in groups.items() if self._group in who]
-        if shared := [key for key in ids if len(groups[key]) > 1]:
-            who = ", ".join(sorted(groups[shared[0]]))
+        wanted = None if chosen is None else set(chosen)
+        ids_of_group: defaultdict[str, dict[str, None]] = defaultdict(dict)  # a dict keeps the order
+        async for page in self._found._pages():
+            for letter in page:
+                if wanted is None or letter.message_id in wanted:
+                    ids_of_group[group_of(letter)][letter.message_id] = None
+        ids = [*ids_of_group.pop(self._group, ())]
+        if shared := [key for key in ids if any(key in others for others in ids_of_group.values())]:
+            other_groups = [group for group, others in ids_of_group.items() if shared[0] in others]
+            who = ", ".join(sorted([self._group, *other_groups]))
             raise CommandError(
                 f"{len(shared)} of these {len(ids)} ids are here for other groups as well, and this broker takes "
                 f"letters by their id alone; nothing was done. The first: {shared[0]}, of {who}"

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import builtins
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from contextlib import aclosing
 from datetime import datetime
 from typing import ClassVar, Final
 
@@ -85,6 +87,10 @@ class QueueStatus(msgspec.Struct, frozen=True, kw_only=True):
     crashed: str = ""
 
 
+LETTERS_PER_PAGE: Final = 500
+"""The most dead letters that a search holds at a time."""
+
+
 class DeadLetters(ABC):
     """The dead letters at one name, for the command line and for programs."""
 
@@ -108,6 +114,31 @@ class DeadLetters(ABC):
         """Return all letters with these ids, as `list` would, or None if the broker can only list. The ids are
         printable ASCII, and at most a few hundred."""
         return None
+
+    async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
+        """Yield all letters, at most `LETTERS_PER_PAGE` at a time, so that any number of them fits into memory.
+
+        A broker that can only `list` has to read all of them at once.
+        """
+        limit = LETTERS_PER_PAGE
+        seen = 0
+        while True:
+            letters = await self.list(limit)
+            yield letters[seen:]
+            if len(letters) < limit:
+                return
+            seen = limit
+            limit *= 10
+
+    async def _oldest(self, limit: int, is_wanted: Callable[[Message], bool]) -> Sequence[Message]:
+        """Like `list`, for the wanted letters. A broker overrides this if its pages are not in the order of `list`."""
+        found: builtins.list[Message] = []
+        async with aclosing(self._pages()) as pages:
+            async for page in pages:
+                found.extend(filter(is_wanted, page))
+                if len(found) >= limit:
+                    break
+        return found[:limit]
 
 
 class Administration(Contract):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Final
 
 from streamfw.broker import Connection
@@ -44,6 +44,12 @@ class _Reopening(DeadLetters):
 
     async def _with_ids(self, message_ids: Sequence[str]) -> Sequence[Message] | None:
         return await self._letters._with_ids(message_ids)
+
+    def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
+        return self._letters._pages()
+
+    async def _oldest(self, limit: int, is_wanted: Callable[[Message], bool]) -> Sequence[Message]:
+        return await self._letters._oldest(limit, is_wanted)
 
     async def _chosen(self, message_ids: Sequence[str] | None) -> Sequence[Message]:
         def has_no_jobs(some: Sequence[Message]) -> bool:

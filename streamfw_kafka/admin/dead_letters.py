@@ -17,7 +17,7 @@ import asyncio
 import builtins
 import shlex
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, Final, TypeAlias
 
 import msgspec
@@ -25,6 +25,7 @@ from aiokafka import TopicPartition
 from aiokafka.errors import PolicyViolationError
 
 from streamfw.broker import DeadLetters
+from streamfw.contracts.administration import LETTERS_PER_PAGE
 from streamfw.contracts.logs import ONLY_FOR, only_for
 from streamfw.errors import (
     BrokerRefused,
@@ -86,7 +87,22 @@ class KafkaDeadLetters(DeadLetters):
 
     async def list(self, limit: int = 100) -> Sequence[Message]:
         """See `DeadLetters.list`. Sorted by the time at which the letters were first published."""
-        chosen = self._among(None)
+        return await self._first_published(limit, self._among(None))
+
+    async def _oldest(self, limit: int, is_wanted: Callable[[Message], bool]) -> Sequence[Message]:
+        is_of_group = self._among(None)
+        return await self._first_published(limit, lambda record: is_of_group(record) and is_wanted(message_of(record)))
+
+    async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
+        """The partitions take turns, so the pages are not sorted."""
+        is_of_group = self._among(None)
+        async with reading(self._cluster.nodes, await self._spans()) as reader:
+            while records := await reader.some():
+                for start in range(0, len(records), LETTERS_PER_PAGE):
+                    page = records[start : start + LETTERS_PER_PAGE]
+                    yield [message_of(record) for record in page if is_of_group(record)]
+
+    async def _first_published(self, limit: int, chosen: Chosen) -> Sequence[Message]:
         found: dict[int, list[Any]] = {}
         async with reading(self._cluster.nodes, await self._spans()) as reader:
             while records := await reader.some():

@@ -58,6 +58,11 @@ class NatsDeadLetters(DeadLetters):
         async with aclosing(self._portions(None, limit)) as portions:
             return [*(await anext(portions)).values()][:limit]
 
+    async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
+        async with aclosing(self._portions(None)) as portions:
+            async for portion in portions:
+                yield [*portion.values()]
+
     async def purge(self, message_ids: Sequence[str] | None = None) -> int:
         """See `DeadLetters.purge`."""
         return sum([await self._delete([*portion]) async for portion in self._portions(message_ids)])

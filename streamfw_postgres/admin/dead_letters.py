@@ -12,8 +12,10 @@ Theory of operation
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+import builtins
+import hashlib
+from collections import Counter, defaultdict
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, Final, TypeAlias
@@ -24,6 +26,7 @@ import msgspec
 from streamfw.broker import DeadLetters
 from streamfw.brokerkit.own_tables.letters import copied_row
 from streamfw.brokerkit.own_tables.routes import TableRoutes
+from streamfw.contracts.administration import LETTERS_PER_PAGE
 from streamfw.contracts.logs import ONLY_FOR, only_for
 from streamfw.errors import NotPutBack
 from streamfw.message import ORIGIN, ORIGIN_GROUP, Message, original_headers
@@ -42,9 +45,10 @@ Origin: TypeAlias = tuple[str, str]
 """The queue and group that a dead letter comes from."""
 
 READY, WAITING = "run_at is null", "run_at is not null"
-# $1 consumer, $2 message ids (null: all), $3 highest id. Leaves out letters that a subscriber is handling.
+# $1 consumer, $2 message ids (null: all), $3 highest id. Leaves out letters that a subscriber is handling. The
+# subquery becomes a hash table. With `= any`, the server would compare each letter with each id.
 _CHOSEN = """m.consumer = $1 and m.{state} and m.id <= $3 and m.lease_until < now()
-  and ($2::text[] is null or m.message_id = any($2::text[]))"""
+  and ($2::text[] is null or m.message_id in (select unnest($2::text[])))"""
 _SQL: Final = {
     "consumers": "select array(select c.id from {schema}.consumer c where c.queue = $1::text order by c.id)",
     # The highest id when the command starts, so that letters which fail again meanwhile are not included.
@@ -57,6 +61,12 @@ where m.consumer = $1 and m.{state} order by m.consumer, m.{order} limit $2""",
     "find": """
 select m.id, m.created_at, m.message_id, m.key, m.headers, m.body, m.attempt from {schema}.message m
 where m.consumer = $1 and m.{state} and m.message_id = any($2::text[]) order by m.consumer, m.{order}""",
+    # $1 consumer.
+    "ids": "select array(select m.id from {schema}.message m where m.consumer = $1 and m.{state})",
+    # $1 ids.
+    "page": """
+select m.id, m.created_at, m.message_id, m.key, m.headers, m.body, m.attempt, m.consumer from {schema}.message m
+where m.id = any($1::bigint[]) order by m.id""",
     # $4 limit, $5 and $6 the last place in the index, $7 whether there may be copies.
     "take": f"""
 select m.id, m.{{by}} as place, m.created_at, m.message_id, m.key, m.headers,
@@ -114,6 +124,25 @@ class _Batch(msgspec.Struct):
     refused: Counter[str]
 
 
+class _Copies:
+    """Tells letters from the copies that other groups have. It keeps only digests, so that pages can be dropped."""
+
+    def __init__(self) -> None:
+        self._letters = Counter[bytes]()
+        self._rows_of: defaultdict[int, Counter[bytes]] = defaultdict(Counter)
+
+    def is_first(self, consumer: int, row: asyncpg.Record) -> bool:
+        """Count a row, and return whether it is the first copy of its letter."""
+        content = (row["created_at"], row["message_id"], row["key"], row["headers"], row["body"])
+        digest = hashlib.sha256(msgspec.msgpack.encode(content)).digest()
+        rows = self._rows_of[consumer]
+        rows[digest] += 1
+        if rows[digest] <= self._letters[digest]:
+            return False
+        self._letters[digest] += 1
+        return True
+
+
 class PostgresDeadLetters(DeadLetters):
     """The dead letters in one queue. Every method raises `BrokerClosed` after the connection was closed."""
 
@@ -136,28 +165,40 @@ class PostgresDeadLetters(DeadLetters):
     async def _with_ids(self, message_ids: Sequence[str]) -> Sequence[Message]:
         return await self._read("find", message_ids, None)
 
-    async def _read(self, statement: str, value: int | Sequence[str], limit: int | None) -> Sequence[Message]:
-        found: dict[tuple[object, ...], asyncpg.Record] = {}
-        for consumer in await self._consumers():
-            times: Counter[tuple[object, ...]] = Counter()
+    async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
+        consumers = await self._consumers()
+        ids: set[int] = set()
+        for consumer in consumers:
             for state in (READY, WAITING):
-                for row in await self._role.fetch(self._sql[f"{statement} {state}"], consumer, value):
-                    same = tuple(row)[1:6]
-                    times[same] += 1
-                    found.setdefault((*same, times[same]), row)
-        oldest = sorted(found.values(), key=lambda row: int(row[0]))[:limit]
-        return [
-            Message(
-                name=self._name,
-                body=row["body"],
-                message_id=row["message_id"],
-                key=row["key"],
-                attempt=row["attempt"],
-                timestamp=row["created_at"].timestamp(),
-                raw_headers=headers.readable(row["headers"]),
-            )
-            for row in oldest
-        ]
+                ids.update(await self._role.value(self._sql[f"ids {state}"], consumer))
+        oldest_first = sorted(ids)
+        copies = _Copies()
+        for start in range(0, len(oldest_first), LETTERS_PER_PAGE):
+            rows = await self._role.fetch(self._sql["page"], oldest_first[start : start + LETTERS_PER_PAGE])
+            if len(consumers) > 1:
+                rows = [row for row in rows if copies.is_first(row["consumer"], row)]
+            yield [self._letter(row) for row in rows]
+
+    async def _read(self, statement: str, value: int | Sequence[str], limit: int | None) -> Sequence[Message]:
+        found: builtins.list[asyncpg.Record] = []
+        copies = _Copies()
+        for consumer in await self._consumers():
+            for state in (READY, WAITING):
+                rows = await self._role.fetch(self._sql[f"{statement} {state}"], consumer, value)
+                found += [row for row in rows if copies.is_first(consumer, row)]
+        found.sort(key=lambda row: int(row["id"]))
+        return [self._letter(row) for row in found[:limit]]
+
+    def _letter(self, row: asyncpg.Record) -> Message:
+        return Message(
+            name=self._name,
+            body=row["body"],
+            message_id=row["message_id"],
+            key=row["key"],
+            attempt=row["attempt"],
+            timestamp=row["created_at"].timestamp(),
+            raw_headers=headers.readable(row["headers"]),
+        )
 
     async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
         """See `DeadLetters.requeue`. Each batch of 500 is one transaction, so no letter is lost or requeued twice.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from functools import partial
 
 import asyncpg
@@ -14,7 +14,7 @@ from streamfw.broker import DeadLetters, QueueStatus
 from streamfw.brokerkit.own_tables import QueueTable
 from streamfw.brokerkit.own_tables.commands import as_letter, refuse_hidden, statuses
 from streamfw.brokerkit.own_tables.routes import Reader, TableRoutes
-from streamfw.contracts.administration import RetryingMessage
+from streamfw.contracts.administration import LETTERS_PER_PAGE, RetryingMessage
 from streamfw.message import Message
 from streamfw_postgres.own.catalog import read_shape
 from streamfw_postgres.own.checks import check_columns
@@ -202,6 +202,16 @@ class DeadRows(DeadLetters):
         """See `DeadLetters.list`."""
         sql = await _sql_on(self._role, self._reader.table)
         return await self._read(sql, _dead(sql), limit)
+
+    async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
+        sql = await _sql_on(self._role, self._reader.table)
+        texts = ", ".join(f"{column}::text" for column in sql.ids)
+        ids = await self._role.fetch(f"select {texts} from {sql.name} where {_dead(sql)} order by {sql.order('dead')}")
+        for start in range(0, len(ids), LETTERS_PER_PAGE):
+            columns = zip(*ids[start : start + LETTERS_PER_PAGE], strict=True)
+            given = sql.given(f"array[{', '.join(map(literal, values))}]" for values in columns)
+            among = f"exists (select from {given} where {sql.is_given()})"
+            yield await self._read(sql, all_of(_dead(sql), among), _ALL)
 
     async def _with_ids(self, message_ids: Sequence[str]) -> Sequence[Message]:
         sql = await _sql_on(self._role, self._reader.table)

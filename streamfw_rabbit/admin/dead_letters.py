@@ -10,13 +10,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import aiormq.exceptions
 
 from streamfw.broker import DeadLetters
+from streamfw.contracts.administration import LETTERS_PER_PAGE
 from streamfw.contracts.supervisor import DONE, Pause
 from streamfw.errors import BrokerClosed, BrokerError, BrokerRefused, BrokerUnavailable, Unroutable
 from streamfw.message import (
@@ -272,6 +273,15 @@ class RabbitDeadLetters(DeadLetters):
         async with self._looking() as table:
             taken = [] if table is None else await table.take(limit)
         return [message_of(self._name, one) for one in taken]
+
+    async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
+        """The server keeps the letters of earlier pages as unacknowledged, until all of them return together."""
+        self._check_open()
+        async with self._looking() as table:
+            left = 0 if table is None else await table.waiting()
+            while table is not None and left > 0 and (taken := await table.take(min(left, LETTERS_PER_PAGE))):
+                left -= len(taken)
+                yield [message_of(self._name, letter) for letter in taken]
 
     async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
         """See `DeadLetters.requeue`. A letter without an origin, or whose queue is missing, stays. Each letter is

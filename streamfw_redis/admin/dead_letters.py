@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from typing import Final
 
-from streamfw.contracts.administration import DeadLetters
+from streamfw.contracts.administration import LETTERS_PER_PAGE, DeadLetters
 from streamfw.errors import NotPutBack
 from streamfw.message import ORIGIN, ORIGIN_GROUP, Message, original_headers
 from streamfw_redis.client import Client, Script
@@ -44,6 +44,15 @@ class RedisDeadLetters(DeadLetters):
     async def list(self, limit: int = 100) -> Sequence[Message]:
         """See `DeadLetters.list`."""
         return [letter async for _, letter in self._letters(None, limit)]
+
+    async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
+        page = []
+        async for _, letter in self._letters(None):
+            page.append(letter)
+            if len(page) == LETTERS_PER_PAGE:
+                yield page
+                page = []
+        yield page
 
     async def requeue(self, message_ids: Sequence[str] | None = None) -> int:
         """See `DeadLetters.requeue`."""

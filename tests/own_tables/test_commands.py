@@ -205,3 +205,16 @@ async def test_what_a_group_has_left_in_the_standard_table(db):
         assert found["job.dead", ""].waiting == 2
         assert found["job.dead", ""].oldest >= 3500
         assert await connection.withdraw("job", "shop (standard table)") == 1
+
+
+@pytest.mark.parametrize("id", ["id", ("customer", "id")], ids=str)
+async def test_dead_rows_are_read_in_pages_in_the_order_of_their_list(db, id):
+    await db.fill(510, lambda n: f"o''{n % 2}")
+    await db.sql(f"update job set dead_at = {db.at(-5)} where n > 1")
+    await db.sql(f"update job set dead_at = {db.at(-9)} where n > 255")
+    async with db.broker(routes={"t": QueueTable("job", id=id, dead="dead_at")}).connect() as connection:
+        letters = await connection.dead_letters("t.dead")
+        pages = [[letter.message_id for letter in page] async for page in letters._pages()]
+        listed = [letter.message_id for letter in await letters.list(1000)]
+    assert len(listed) == 509 and max(map(len, pages)) <= 500
+    assert [message_id for page in pages for message_id in page] == listed

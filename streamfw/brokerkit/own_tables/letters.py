@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import aclosing
 from typing import Final
 
 from streamfw.contracts.administration import DeadLetters
@@ -48,6 +49,15 @@ class TableLetters(DeadLetters):
             found += await part.list(limit - len(found)) if len(found) < limit else ()
         self._refuse_unknown(len(found))
         return found
+
+    async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
+        count = 0
+        for part in self._parts:
+            async with aclosing(part._pages()) as pages:
+                async for page in pages:
+                    count += len(page)
+                    yield page
+        self._refuse_unknown(count)
 
     async def _with_ids(self, message_ids: Sequence[str]) -> Sequence[Message] | None:
         found: list[Message] = []

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Sequence
 from functools import partial
 
 from streamfw.brokerkit import header_column
 from streamfw.brokerkit.own_tables.letters import copied_row
 from streamfw.brokerkit.suspects import ALONE
-from streamfw.contracts.administration import DeadLetters, QueueStatus
+from streamfw.contracts.administration import LETTERS_PER_PAGE, DeadLetters, QueueStatus
 from streamfw.errors import NotPutBack
 from streamfw.message import DUE, ORIGIN, ORIGIN_GROUP, Headers, Message, original_headers
 
@@ -101,6 +101,10 @@ class SqlDeadLetters(DeadLetters):
     async def list(self, limit: int = 100) -> Sequence[Message]:
         """See `DeadLetters.list`."""
         return await self._read((await self._letters(None))[:limit])
+
+    async def _pages(self) -> AsyncGenerator[Sequence[Message], None]:
+        for letters in chunks(await self._letters(None), LETTERS_PER_PAGE):
+            yield await self._read(letters)
 
     async def _with_ids(self, message_ids: Sequence[str]) -> Sequence[Message]:
         return await self._read(await self._letters(message_ids))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from functools import partial
 from logging import Logger
 
@@ -180,21 +180,23 @@ class DeadRows(DeadLetters):
         return await self._database.read(work)
 
     async def _with_ids(self, message_ids: Sequence[str]) -> Sequence[Message]:
-        reader = self._reader
+        return [letter async for page in self._pages(message_ids) for letter in page]
 
-        async def work(session: Session) -> Sequence[Message]:
-            layout, ids = await self._chosen(session, message_ids)
-            found: list[tuple[TableRow, object]] = []
-            for among, values in map(layout.among, chunks(ids, 200)):
-                rest = f"{layout.dead} and {among} order by {layout.sql_of('dead')}, {layout.id_list}"
-                found += await _rows(session, layout, reader.dead_letter or "", rest, values)
-            return [as_letter(row, str(error or ""), reader) for row, error in found]
+    async def _pages(self, message_ids: Sequence[str] | None = None) -> AsyncGenerator[Sequence[Message], None]:
+        layout, ids = await self._database.read(partial(self._chosen, message_ids=message_ids))
+        for some in chunks(ids, 200):
+            yield await self._database.read(partial(self._read, layout=layout, ids=some))
 
-        return await self._database.read(work)
+    async def _read(self, session: Session, layout: OwnLayout, ids: Sequence[RowId]) -> Sequence[Message]:
+        among, values = layout.among(ids)
+        rest = f"{layout.dead} and {among} order by {layout.sql_of('dead')}, {layout.id_list}"
+        found = await _rows(session, layout, self._reader.dead_letter or "", rest, values)
+        return [as_letter(row, str(error or ""), self._reader) for row, error in found]
 
     async def _chosen(self, session: Session, message_ids: Sequence[str] | None) -> tuple[OwnLayout, Sequence[RowId]]:
         layout = await self._inserts.read_layout(session, self._reader.table)
-        rows = await _rows(session, layout, "", layout.dead, [], inline=0)
+        oldest_first = f"{layout.dead} order by {layout.sql_of('dead')}, {layout.id_list}"
+        rows = await _rows(session, layout, "", oldest_first, [], inline=0)
         wanted = None if message_ids is None else set(message_ids)
         return layout, [row.id for row, _ in rows if wanted is None or row.message_id in wanted]
 

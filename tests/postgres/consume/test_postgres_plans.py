@@ -230,6 +230,9 @@ STATEMENTS: dict[str, tuple[str, str, int | None]] = {
     "dead group": ("text, text", "'q', 'a'", 200),
     "dead requeue": ("bigint[], int[], bytea[]", "array[5, 6], array[1, 2], array[null, null]::bytea[]", 400),
     "dead discard": ("bigint[]", "array[5, 6]", 200),
+    "dead ids run_at is null": ("int", "-1", 1000),
+    "dead ids run_at is not null": ("int", "-1", 1000),
+    "dead page": ("bigint[]", "array[5, 6]", 200),
     "dead list run_at is null": ("int, int", "1, 100", 1000),
     "dead list run_at is not null": ("int, int", "1, 100", 1000),
     # No index has message ids, so these read all letters of their consumer. This one has none.
@@ -321,6 +324,9 @@ async def test_plans_over_a_million_rows(filled: asyncpg.Connection[Any]) -> Non
     plan = await _explained(filled, statements.claim, *CLAIM_IN_TIME)
     assert plan["Actual Rows"] == 200
     assert {n.get("Index Name") for n in _nodes(plan)} >= {"message_ready", "message_pkey"}
+    by_ids = f"1, array['5'], {2 * MILLION}, 1, -9, 0, false"
+    plan = await _explained(filled, sql["dead take run_at is null"], TAKE.format("int"), by_ids)
+    assert "hashed SubPlan" in str(plan), "a search may have chosen 100,000 ids"
 
 
 async def test_a_long_foreign_transaction_does_not_make_claims_walk_over_the_dead(database: Postgres) -> None:
