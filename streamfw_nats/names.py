@@ -10,6 +10,7 @@ from typing import Final
 from streamfw.broker import REPLY_PREFIX, Route, Subscription
 from streamfw.brokerkit import Headers, is_unasked_copy
 from streamfw.message import ORIGIN
+from streamfw.util.conversions import set_values
 
 __all__ = [
     "INBOXES",
@@ -53,6 +54,9 @@ class NatsConsumer:
     stream: str
     durable: str
     keeps_names = True  # tells `TestApp` that a message has its subject as its name
+
+    def __post_init__(self) -> None:
+        set_values(self, "subject", "stream", "durable")
 
     @property
     def name(self) -> str:

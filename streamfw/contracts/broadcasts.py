@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, Protocol, runtime_checkable
 
 from streamfw.errors import Unsupported
+from streamfw.util.conversions import member_value
 
 from .broker import Broker, Capabilities, Connection, Exemption, Source, Subscription
 
@@ -40,7 +41,7 @@ def Broadcast(name: str) -> str:
 
     Raises `ValueError` unless `name` has up to 64 ASCII letters, digits, ``_`` and ``-``, with single dots in between.
     """
-    given: object = name
+    given: object = member_value(name)
     short = given.removeprefix(BROADCAST_PREFIX) if isinstance(given, str) else ""
     if not _NAME.fullmatch(short):
         raise ValueError(

@@ -8,6 +8,8 @@ from typing import Final, Literal, Protocol, TypeAlias
 
 import msgspec
 
+from streamfw.util.conversions import set_values
+
 from .optional import Contract
 
 __all__ = [
@@ -48,6 +50,7 @@ class Limit(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     shared: bool | None = None
 
     def __post_init__(self) -> None:
+        set_values(self, "by", "store")
         numbers = isinstance(self.count, int | float) and isinstance(self.per, int | float | None)
         if not numbers or not self.count >= 1 or (self.per is not None and not 0 < self.per < 10**9):
             advice = "; ten per minute is Limit(10, per=60)" if not numbers else ""

@@ -24,7 +24,7 @@ from typing import Any, Final, Literal, TypeAlias
 from streamfw.broker import Health, Subscription
 from streamfw.brokerkit.leases.keeping import keep_renewing
 from streamfw.brokerkit.leases.term import term_of
-from streamfw.brokerkit.option_errors import no_broker
+from streamfw.brokerkit.option_errors import near, no_broker
 from streamfw.brokerkit.store.naming import APP_STORE, store_named
 from streamfw.brokerkit.trouble import Trouble
 from streamfw.component import Component, ComponentUse, RunningApp, UsingSubscriber
@@ -34,6 +34,7 @@ from streamfw.errors import BrokerError
 from streamfw.message import Message
 from streamfw.outcome import ACK, Outcome
 from streamfw.unit_of_work import Steps
+from streamfw.util.conversions import member_value
 from streamfw.vocabulary.middleware import Middleware, Next
 
 from .identifier import SEVERAL_NAMES, Identifier, message_id
@@ -99,13 +100,14 @@ class Inbox(Component):
         owner: str | None = None,
         scope: str | None = None,
     ) -> None:
+        store = member_value(store)
         self._store = store
         self._given_store = store
         self._mode = mode
         self._key = key
         self._per_name = per_name
         self._keep = keep
-        self._scope = scope
+        self._scope = member_value(scope)
         self._state = InboxState(owner, lease)
         self._state.trouble = Trouble(logger, f"using the inbox in {store!r}")
         self._renewing = Trouble(logger, "renewing the claims of the inbox")
@@ -127,7 +129,7 @@ class Inbox(Component):
         """See `Component.check`."""
         broker = use.brokers.get(self._store)
         if broker is None:
-            yield f"{no_broker(self._store)} that could store the marks"
+            yield f"{no_broker(self._store)} that could store the marks{near(self._store, use.brokers)}"
         elif not broker.offers(MarkStore):
             yield f"broker {self._store!r} cannot store marks: set the app's `store`, or name a database: Inbox('db')"
         mode: object = self._mode

@@ -17,7 +17,7 @@ from streamfw.contracts.store.jobs import JobStore
 from streamfw.errors import NotRunning
 from streamfw.errors.publishes import WHILE_RUNNING
 from streamfw.orm.escapes import note_effect, note_using
-from streamfw.util.conversions import id_text
+from streamfw.util.conversions import id_text, member_value, name_text
 from streamfw.vocabulary.declaration import declarations
 from streamfw.vocabulary.payloads import check_payloads
 from streamfw.vocabulary.publish_options import PublishOptions
@@ -75,8 +75,10 @@ class Jobs(Component):
     def __init__(
         self, *names: str, keep: timedelta = timedelta(days=1), store: str = APP_STORE, group: str | None = None
     ) -> None:
-        self.names, self.keep, self.store, self.group = names, keep, store, group
-        self._given_store = store
+        self.names = tuple(map(name_text, names))
+        self.keep = keep
+        self.store = self._given_store = member_value(store)
+        self.group = member_value(group)
         self._keepers = WeakValueDictionary[int, Keeper]()
 
     def use_store(self, store: str | None) -> None:
@@ -194,6 +196,8 @@ class Jobs(Component):
         `Unsupported` if the members' broker does not keep the records and the app has no store. After an error in a
         transaction of your own, roll that transaction back.
         """
+        name = member_value(name)
+        then = member_value(then)
         if name not in self.names:
             raise ValueError(f"publish_all({name!r}): members need records: add the name to Jobs(..)")
         unique_key = id_text(unique_key)

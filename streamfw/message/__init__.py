@@ -7,12 +7,14 @@ import secrets
 import time
 import warnings
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 import msgspec
 
 from streamfw.util.advice import as_text
 from streamfw.util.clock import wall_time
+from streamfw.util.conversions import exact_text
 from streamfw.util.refusal import Refusal
 
 if TYPE_CHECKING:
@@ -166,8 +168,12 @@ _set_pairs = vars(Headers)["pairs"].__set__
 
 
 def _name(name: object) -> str:
+    # A broker's subclass that encodes itself stays, because it holds bytes that are no UTF-8.
+    if type(name) is not str and getattr(type(name), "encode", str.encode) is str.encode:
+        name = exact_text(name)
     if not isinstance(name, str) or not name:
-        raise TypeError(f"a header's name is text and not empty, not {name!r}")
+        advice = as_text(name) if name else ""
+        raise TypeError(f"a header's name is text and not empty, not {name!r}{advice}")
     return name
 
 
@@ -181,6 +187,8 @@ def _value(name: str, value: object) -> bytes | None:
             ) from None
     if value is None or isinstance(value, bytes):
         return value
+    if isinstance(value, Enum):
+        return _value(name, value.value)
     raise TypeError(f"header {name!r}: a value is text or bytes, not {type(value).__name__}{as_text(value)}")
 
 

@@ -30,6 +30,7 @@ from streamfw.inbox.publishes import new_stamp
 from streamfw.message import DUE, NO_HEADERS, SEND, STAMP, TOMBSTONE, Headers, Message, Outgoing, Unique, with_due
 from streamfw.observe.outbox_queues import NAME_HEADER, name_of
 from streamfw.outcome import Backoff
+from streamfw.util.conversions import set_values
 
 from .ownership import Origin
 from .store import OutboxSlots
@@ -95,6 +96,9 @@ class Outbox(msgspec.Struct, frozen=True):
     failover: bool = False
     max_retained: int | None = None
     max_stall: float | None = None
+
+    def __post_init__(self) -> None:
+        set_values(self, "store", "group", "slot", "publication")
 
 
 def slot_options(outbox: Outbox) -> dict[str, object]:

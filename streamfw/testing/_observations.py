@@ -15,6 +15,7 @@ from streamfw.codec import Codec, JsonCodec, decoded
 from streamfw.errors import NotRunning
 from streamfw.message import CONTENT_TYPE
 from streamfw.outcome import Ack, DeadLetter, Drop, Outcome, Retry
+from streamfw.util.conversions import member_value
 from streamfw.vocabulary.app_argument import require_app
 from streamfw.vocabulary.switch import Switch
 
@@ -70,6 +71,7 @@ class Observations(ABC):
         `who` is a handler, its name, or a name that it subscribes to (in any group). The value has the type of the
         handler's annotation, or of `kind`. Raises `LookupError` if `who` matches no subscriber.
         """
+        who = member_value(who)
         found: list[Received[Any]] = []
         for one in self._called(who):
             source, codec = one.built.subscription.source, one.built.declaration.codec or self._codec
@@ -105,6 +107,7 @@ class Observations(ABC):
         The value is decoded as `kind`, by default as plain values (dict, list, text, numbers).
         """
         self._require_observed()
+        name = member_value(name)
         decode = self._codec_of(name).decoder(Any if kind is None else kind)
         return [
             Published(decoded(decode, message.body), message, broker)
@@ -141,6 +144,7 @@ class Observations(ABC):
         """Assert that `times` messages (None: at least one) were published to `name`. With a payload, only messages
         equal to it count, decoded as its type. Return them."""
         __tracebackhide__ = True
+        name = member_value(name)
         everything = found = self.published(name)
         what = ""
         if payload is not ANYTHING:
@@ -158,6 +162,7 @@ class Observations(ABC):
         self, who: Who, kind: type[Outcome], words: str, times: int | None, reason: str
     ) -> list[Received[Any]]:
         __tracebackhide__ = True
+        who = member_value(who)
         received = self.received(who)
         found = [
             one

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from datetime import datetime, timedelta
+from enum import Enum
+from os import PathLike
 from typing import Final
 
-__all__ = ["FOR_TIME_ZONES", "as_attempts", "as_key", "as_seconds", "as_text", "no_seconds"]
+__all__ = ["FOR_TIME_ZONES", "as_attempts", "as_key", "as_seconds", "as_text", "as_url", "no_seconds"]
 
 FOR_TIME_ZONES: Final = dict.fromkeys(
     ("timezone", "time_zone", "tzinfo", "tz"), 'for a time zone, write @cron(.., tz="Europe/Berlin")'
@@ -39,6 +41,10 @@ def as_attempts(option: str, value: object) -> str:
 
 def as_text(value: object) -> str:
     """Say how `value` becomes text."""
+    if hasattr(value, "get_secret_value"):  # `str` would give asterisks
+        return "; write .get_secret_value() after it, if logs and other services may see it"
+    if isinstance(value, Enum):
+        return "; write .value after the member, or make its class a StrEnum"
     if not isinstance(value, bytes | bytearray | memoryview):
         return "; write str(..) around it"
     if isinstance(value, bytes) and value.isascii() and value.decode().isprintable():
@@ -51,3 +57,12 @@ def as_key(value: object) -> str:
     if isinstance(value, bytes | bytearray | memoryview):
         return f"{_ANY_BYTES}, and Kafka gets the same bytes; for a broker whose keys are text, write .hex()"
     return as_text(value)
+
+
+def as_url(value: object) -> str:
+    """Say how `value` becomes the text of a URL."""
+    if isinstance(value, PathLike):
+        return '; for a file of SQLite, write f"sqlite:///{path}"'
+    if hasattr(value, "render_as_string"):  # of SQLAlchemy, whose `str` hides the password
+        return "; write .render_as_string(hide_password=False) after it"
+    return as_text(value) if hasattr(value, "scheme") or isinstance(value, bytes) else ""

@@ -1,18 +1,95 @@
-"""Other forms in which users may give a key, an id or a delay. Any other value is returned for the caller's check."""
+"""Other forms in which users may give a name, a key, an id, a URL or a delay. Any other value is returned for the
+caller's check."""
 
 from __future__ import annotations
 
+import os
 from datetime import timedelta
-from typing import TypeVar
+from enum import Enum
+from typing import TypeVar, cast
 from uuid import UUID
 
-__all__ = ["id_text", "seconds_of"]
+import msgspec
+
+__all__ = [
+    "exact_text",
+    "id_text",
+    "is_misformatted",
+    "member_value",
+    "name_text",
+    "path_text",
+    "seconds_of",
+    "secret_text",
+    "set_values",
+    "url_text",
+]
 
 T = TypeVar("T")
 
 
+def member_value(value: T) -> T:
+    """Return the value of an enum's member, unless the member is text itself."""
+    if isinstance(value, Enum) and not isinstance(value, str):
+        return cast(T, value.value)
+    return value
+
+
+def set_values(options: object, *fields: str) -> None:
+    """Apply `member_value` to these fields of a frozen struct or dataclass, while it is created."""
+    set_field = msgspec.structs.force_setattr if isinstance(options, msgspec.Struct) else object.__setattr__
+    for field in fields:
+        set_field(cast(msgspec.Struct, options), field, member_value(getattr(options, field)))
+
+
+def exact_text(value: T) -> T:
+    """Return an enum's member, or a subclass of `str`, as a plain `str`."""
+    value = member_value(value)
+    if isinstance(value, str):
+        return cast(T, str.__str__(value))
+    return value
+
+
+def is_misformatted(value: object) -> bool:
+    """Return whether an f-string gives other text than the value. For ``class Queues(str, Enum)``, it gives
+    ``Queues.ORDERS``."""
+    return isinstance(value, str) and f"{value}" != str.__str__(value)
+
+
+def name_text(value: T) -> T:
+    """Like `exact_text`, for a name. A member that is text stays as it is, because stored names and digests are made
+    of its `str` and its `repr`."""
+    if (isinstance(value, str) and isinstance(value, Enum)) or is_misformatted(value):
+        return value
+    return exact_text(value)
+
+
+def path_text(value: T) -> T:
+    """Return a `Path` as text."""
+    if isinstance(value, os.PathLike):
+        return cast(T, os.fspath(value))
+    return value
+
+
+def secret_text(value: T) -> T:
+    """Return the content of pydantic's `SecretStr`. Use it only for URLs and passwords, which no message shows."""
+    if callable(reveal := getattr(value, "get_secret_value", None)):
+        return cast(T, reveal())
+    return member_value(value)
+
+
+def url_text(value: T) -> T:
+    """Return a URL as a plain `str`, also a secret one, and one of pydantic such as a `PostgresDsn`."""
+    value = secret_text(value)
+    if hasattr(type(value), "unicode_string"):
+        return cast(T, str(value))
+    return exact_text(value)
+
+
 def id_text(value: T | int | UUID) -> T | str:
-    """Return a whole number or a UUID as text. True and False are no ids."""
+    """Return a whole number, a UUID or the member of an enum as text. True and False are no ids."""
+    if type(value) is str:  # saves calls
+        return value
+    value = member_value(value)
     if isinstance(value, bool):
         return value  # type: ignore[return-value]
     if isinstance(value, int):

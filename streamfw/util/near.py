@@ -14,7 +14,7 @@ def near(word: str, words: Iterable[str]) -> str:
     If none is close, return a text that lists them all.
     """
     words = list(words)
-    close = difflib.get_close_matches(word, words, n=1)
+    close = difflib.get_close_matches(str(word), words, n=1)
     if close:
         return f"; did you mean {close[0]!r}?"
     return f"; known are {', '.join(words)}" if words else ""

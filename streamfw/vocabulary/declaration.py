@@ -14,6 +14,7 @@ from streamfw.codec import Codec
 from streamfw.contracts.limits import Limit
 from streamfw.outcome import Backoff, DeadLetter, Drop, ErrorRule
 from streamfw.util.advice import no_seconds
+from streamfw.util.conversions import exact_text, member_value, name_text
 from streamfw.util.functions import ATTRIBUTE, RunIn, name_of
 
 from .cases import Case, Cases
@@ -153,6 +154,12 @@ class Declaration(msgspec.Struct, kw_only=True):
     def name(self) -> str:
         """The name that messages are published to: the text itself, or the source object's `name`."""
         return source_name(self.source)
+
+    @property
+    def broker_name(self) -> str:
+        """The option `broker` as text, even if it has a wrong type."""
+        given: object = self.broker
+        return given if isinstance(given, str) else str(given)
 
     @property
     def listed_at(self) -> str | None:
@@ -302,6 +309,7 @@ def refuse_more_sources(more: Sequence[object]) -> None:
 
 def source_name(source: object) -> str:
     """See `Declaration.name`."""
+    source = member_value(source)
     return source if isinstance(source, str) else str(getattr(source, "name", ""))
 
 
@@ -320,7 +328,15 @@ def declare(handler: Callable[..., Any], source: object, options: Mapping[str, A
             known[name] = default
     if known.get("on_dead_letter") is not None and known.get("dead_letter", DEFAULT_DEAD_LETTER) is not None:
         known.setdefault("expired", DeadLetter)
-    return Declaration(handler=handler, source=source, unknown=unknown, **known)
+    for name in ("broker", "publishes", "transactional"):
+        if name in known:
+            known[name] = name_text(known[name])
+    for name in ("group", "ordered_by"):
+        if name in known:
+            known[name] = member_value(known[name])
+    if "dead_letter" in known:
+        known["dead_letter"] = exact_text(known["dead_letter"])
+    return Declaration(handler=handler, source=name_text(source), unknown=unknown, **known)
 
 
 def declarations(handler: object) -> list[Declaration]:

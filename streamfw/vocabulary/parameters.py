@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Annotated, Final, TypeAlias
 
+from streamfw.util.conversions import exact_text
+
 __all__ = ["Attempt", "Borrowed", "DeliveryField", "Header", "LastAttempt", "State", "UnitConnection"]
 
 
@@ -18,7 +20,7 @@ class Header:
     __slots__ = ("name",)
 
     def __init__(self, name: str) -> None:
-        self.name = name
+        self.name = exact_text(name)
 
 
 class State:

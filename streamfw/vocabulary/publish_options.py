@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Mapping
 from datetime import timedelta
+from os import PathLike
 from typing import Any, TypedDict, Unpack
 from uuid import UUID
 
@@ -28,7 +29,7 @@ from streamfw.message import (
     with_due,
 )
 from streamfw.util.advice import as_key, as_seconds, as_text
-from streamfw.util.conversions import id_text, seconds_of
+from streamfw.util.conversions import exact_text, id_text, seconds_of
 from streamfw.util.lazy_text import is_lazy_text, text_of
 from streamfw.util.near import near
 
@@ -126,6 +127,8 @@ def _no_name(name: object, payload: object) -> str:
         return f"{text}: give the name that {name.__qualname__} subscribes to, as in publish({_name_for(name)!r}, ..)"
     if isinstance(payload, str) and not isinstance(name, str):
         return f'{text}: the name comes first and the payload second, as in publish("orders", order)'
+    if isinstance(name, PathLike | bytes) or hasattr(name, "get_secret_value"):
+        return text + as_text(name)
     return text
 
 
@@ -183,11 +186,12 @@ def _check(options: dict[str, Any]) -> None:
     value: object
     for option, value in options.items():
         if option in ("key", "message_id"):
-            if value is not None and type(value) is not str and not isinstance(value, str):
+            if value is not None and type(value) is not str:
                 options[option] = _text_of_id(option, value)
         elif option == "correlation_id":
             options[option] = id_text(value)
         elif option == "routing_key":
+            value = options[option] = exact_text(value)
             if value is not None and not is_routing_key(value):
                 raise ValueError(f"routing_key={value!r:.300}: text of at most 255 bytes, or None")
         elif option == "delay":
@@ -213,7 +217,7 @@ def _text_of_id(option: str, value: object) -> str:
     if not isinstance(text, str):
         advice = as_key(value) if option == "key" else as_text(value)
         raise ValueError(f"{option}={value!r}: text, a whole number, a UUID, or None{advice}")
-    return text
+    return exact_text(text)
 
 
 def no_delay(value: object) -> str:

@@ -23,6 +23,7 @@ import msgspec
 
 from streamfw.contracts.broadcasts import BROADCAST_PREFIX, Broadcast, is_broadcast
 from streamfw.contracts.limits import Limit
+from streamfw.util.conversions import member_value
 
 from .declaration import Declaration, SubscriberOptions, declare, note_marked, refuse_bare_mark, refuse_more_sources
 
@@ -40,6 +41,7 @@ class Router:
     """
 
     def __init__(self, prefix: str = "", **options: Unpack[SubscriberOptions]) -> None:
+        prefix = member_value(prefix)
         given: object = prefix
         if not isinstance(given, str):
             raise TypeError(
@@ -132,11 +134,12 @@ def joined_options(outer: Mapping[str, Any], inner: Mapping[str, Any]) -> dict[s
 
 def prefixed(source: object, prefix: str) -> object:
     """Return `source` with the prefixed name. The build reports a source object without a name."""
+    source = member_value(source)
     if isinstance(source, str) and is_broadcast(source):
         return Broadcast(prefix + source.removeprefix(BROADCAST_PREFIX))
     if isinstance(source, str):
         return prefix + source
-    name = getattr(source, "name", None)
+    name = member_value(getattr(source, "name", None))
     if prefix and isinstance(source, msgspec.Struct) and isinstance(name, str):
         return msgspec.structs.replace(source, name=prefix + name)
     return source

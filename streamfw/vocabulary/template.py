@@ -12,6 +12,7 @@ from uuid import UUID
 import msgspec
 
 from streamfw.contracts.broadcasts import BROADCAST_PREFIX
+from streamfw.util.conversions import member_value, set_values
 
 __all__ = ["Template"]
 
@@ -28,6 +29,9 @@ class Template(msgspec.Struct, frozen=True):
     `App.subscribe` gives it values. A parameter of the handler with the name of a placeholder gets that value."""
 
     name: str
+
+    def __post_init__(self) -> None:
+        set_values(self, "name")
 
 
 def placeholders_in(name: str) -> list[str]:
@@ -56,6 +60,7 @@ def values_in(name: str, template: Template) -> dict[str, str] | None:
 
 def text_of_value(placeholder: str, value: object) -> str:
     """Return a value as a part of a name. Raises `TypeError` or `ValueError`."""
+    value = member_value(value)
     if isinstance(value, bool) or not isinstance(value, str | int | UUID):
         raise TypeError(f"{placeholder}= takes text, a whole number or a UUID, not {type(value).__name__}")
     text = str.__str__(value) if isinstance(value, str) else str(value)  # `str` would give an enum's name

@@ -52,6 +52,7 @@ from streamfw.errors import (
 from streamfw.message import Outgoing
 from streamfw.outcome import Ack, Outcome
 from streamfw.unit_of_work import too_late
+from streamfw.util.conversions import exact_text
 from streamfw_kafka.admin.cluster import Cluster
 from streamfw_kafka.errors import response_error, translated
 from streamfw_kafka.protocol.clients import throttled, use_links
@@ -217,12 +218,13 @@ class Transactions:
     async def _sent(
         self, producer: AIOKafkaProducer, message: Outgoing, deadline: float
     ) -> PublishError | asyncio.Future[Any]:
+        topic = exact_text(message.name)  # aiokafka would send the `str` of an enum's member
         about = {"name": message.name, "message_id": message.message_id}
         try:
             key, value, headers = record_of(message, self._settings, moves=False)
             async with asyncio.timeout_at(deadline):
-                await self.cluster.patiently("publishing", lambda: self.cluster.ensure(message.name, message.kept))
-                future: asyncio.Future[Any] = await producer.send(message.name, value, key=key, headers=headers)
+                await self.cluster.patiently("publishing", lambda: self.cluster.ensure(topic, message.kept))
+                future: asyncio.Future[Any] = await producer.send(topic, value, key=key, headers=headers)
         except IllegalOperation:  # the commit has begun
             return cast(PublishError, too_late([message])[0])
         except MessageSizeTooLargeError as error:

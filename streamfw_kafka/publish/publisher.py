@@ -22,6 +22,7 @@ from streamfw.errors import (
     Unroutable,
 )
 from streamfw.message import Message, Outgoing
+from streamfw.util.conversions import exact_text
 from streamfw_kafka.admin.cluster import Cluster, Leaders, MissingTopic
 from streamfw_kafka.errors import concerns_message
 from streamfw_kafka.protocol.records import Pairs, encoded, value_of
@@ -109,7 +110,7 @@ class KafkaPublisher:
 
     def _wait_for_topic(self, entry: Entry) -> None:
         """Queue a message until its topic is found, behind others for the same topic."""
-        name = entry[2].name
+        name = exact_text(entry[2].name)  # aiokafka would send the `str` of an enum's member
         active = self._unrouted.get(name)
         if active is not None:
             active.append(entry)

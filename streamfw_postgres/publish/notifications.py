@@ -72,7 +72,7 @@ def notify_at_commit(schema: str, queue: str) -> tuple[str, list[object]]:
 
 def _address(queue: str) -> str:
     raw = queue.encode("utf-8", "surrogatepass")
-    return f"={queue}" if len(raw) <= _LONGEST_NAME else f"#{hashlib.sha256(raw).hexdigest()}"
+    return "=" + queue if len(raw) <= _LONGEST_NAME else f"#{hashlib.sha256(raw).hexdigest()}"
 
 
 class Wakes:

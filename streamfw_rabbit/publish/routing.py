@@ -24,6 +24,7 @@ from streamfw.errors import (
     Unroutable,
 )
 from streamfw.message import Outgoing
+from streamfw.util.conversions import exact_text
 from streamfw_rabbit.amqp.channel import Properties
 from streamfw_rabbit.amqp.message_headers import FROM
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
@@ -92,7 +93,7 @@ class Routing:
 
     async def find(self, message: Outgoing, deadline: float) -> Route:
         """Look up an unknown name. Calls for the same name share one lookup."""
-        name = message.name
+        name = exact_text(message.name)  # aiormq would ask for the `str` of an enum's member
         if name.startswith(_REPLIES):
             return Route("", name, mandatory=False)
         if (mistake := name_mistake(name, EXCHANGE_NAME)) is not None:

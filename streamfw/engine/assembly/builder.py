@@ -110,7 +110,7 @@ def _check_declarations(services: Services, selection: Selection, findings: Find
     """
     selection.check_names(services.declared)
     for d in services.declared:
-        findings.wrong_subscriber(d, *route_subscriber(services.brokers.get(str(d.broker)), d.source))
+        findings.wrong_subscriber(d, *route_subscriber(services.brokers.get(d.broker_name), d.source))
     selection.check_only(services.declared)
     selection.refuse_duplicates(services.running)
     configured = [selection.configured(d) for d in services.declared]

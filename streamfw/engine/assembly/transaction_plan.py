@@ -140,7 +140,7 @@ def requested_database(d: Declaration, setting: bool | None) -> str | None:
     elif d.switch is not None and not d.switch.sets_transactional and not is_broadcast(d.name):
         option = any(map(needs_transaction, d.per_handler()))  # a case takes a session or a connection
     if option is True:
-        return str(d.broker)
+        return d.broker_name
     return option or None
 
 

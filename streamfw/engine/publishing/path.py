@@ -24,7 +24,7 @@ from streamfw.message import IfWaiting, Outgoing, Placed, Unique
 from streamfw.orm.escapes import may_escape, note_effect, note_using
 from streamfw.unit_of_work import CURRENT_UNIT
 from streamfw.util.advice import no_seconds
-from streamfw.util.conversions import id_text, seconds_of
+from streamfw.util.conversions import exact_text, id_text, name_text, seconds_of
 from streamfw.vocabulary.middleware import NextPublish, PublishMiddleware
 from streamfw.vocabulary.payloads import check_payloads
 from streamfw.vocabulary.publish_options import PublishOptions
@@ -106,6 +106,8 @@ class PublishPath:
 
         `unheard`, here and below, is `Outgoing.allow_unroutable`.
         """
+        if type(name) is not str:  # saves a call
+            name = name_text(name)
         if unheard:
             self._refuse_job(name)
         using = options.pop("using") if "using" in options else None
@@ -137,9 +139,11 @@ class PublishPath:
         unheard: bool = False,
     ) -> Placed:
         """See `App.publish_unique`."""
+        if type(name) is not str:  # saves a call
+            name = name_text(name)
         if isinstance(name, str) and is_broadcast(name):
             raise refusal(name, "unique keys")
-        key = id_text(key)
+        key = exact_text(id_text(key))
         window = seconds_of(window)
         if not key or not isinstance(key, str):
             raise ValueError(f"unique_key={key!r}: text is needed, and it is not empty")
@@ -177,6 +181,8 @@ class PublishPath:
         unheard: bool = False,
     ) -> list[str | PublishError]:
         """See `Publisher.publish_many`."""
+        if type(name) is not str:  # saves a call
+            name = name_text(name)
         if type(payloads) is not list:  # a list always passes the check, so the call is saved
             check_payloads("publish_many", name, payloads)
         if unheard:
@@ -227,8 +233,9 @@ class PublishPath:
         using: object = None,
     ) -> bool:
         """Give a waiting message a new `delay`, or cancel it and its job if `delay` is None. See `App.cancel`."""
-        message_id = id_text(message_id)
-        unique_key = id_text(unique_key)
+        name = name_text(name)
+        message_id = exact_text(id_text(message_id))
+        unique_key = exact_text(id_text(unique_key))
         what = f"a call of {'cancel' if delay is None else 'reschedule'}({name!r})"
         unit = None
         if using is None:

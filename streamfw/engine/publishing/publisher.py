@@ -13,6 +13,7 @@ from streamfw.deprecated.members import renamed_argument
 from streamfw.errors import NotRunning, PublishError
 from streamfw.errors.publishes import WHILE_RUNNING
 from streamfw.message import IfWaiting, Placed
+from streamfw.util.conversions import name_text
 from streamfw.vocabulary.publish_options import PublishOptions
 
 from .path import PublishPath
@@ -75,8 +76,8 @@ class Publisher(Generic[T]):
             self._declared = name
             name = name._published_name
         self.table = name if isinstance(name, QueueTable) else None
-        self.name = name.name if isinstance(name, QueueTable) else name
-        self.broker = broker
+        self.name = name_text(name.name if isinstance(name, QueueTable) else name)
+        self.broker = name_text(broker)
         self.requests = requests
         self.allow_unroutable = allow_unroutable
         self._publish_path: PublishPath | None = None

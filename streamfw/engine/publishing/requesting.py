@@ -14,6 +14,7 @@ from streamfw.engine.runtime.connecting.reachability import Reachability
 from streamfw.errors import CodecUnavailable, DecodeError, ReplyTimeout
 from streamfw.message import Headers
 from streamfw.util.advice import no_seconds
+from streamfw.util.conversions import name_text
 from streamfw.vocabulary.middleware import NextPublish
 from streamfw.vocabulary.publish_options import PublishOptions
 
@@ -49,6 +50,8 @@ class Requester:
     ) -> object:
         """Publish, and wait at most `timeout` seconds for the reply. Raises `ReplyTimeout`, `PublishError`,
         `Unsupported`, or `DecodeError` if the reply has another type than `reply`."""
+        if type(name) is not str:  # saves a call
+            name = name_text(name)
         if type(timeout) not in (int, float) and not hasattr(timeout, "__float__"):
             raise no_seconds(f"the timeout of the request to {name!r}", timeout)
         if self._reachability.arrival is not None:  # waiting for a broker that is away counts towards the timeout

@@ -33,13 +33,13 @@ def shared_limits(
     shared: dict[tuple[int, int], SharedLimit] = {}
     for limit, sharing in _counting_together(declared, warn):
         if isinstance(limit, NamedLimit):
-            named = SharedLimit(limit.name, partial(connection, str(sharing[0].broker)), MemoryRates())
+            named = SharedLimit(limit.name, partial(connection, sharing[0].broker_name), MemoryRates())
             shared.update({(id(d.handler), id(limit)): named for d in sharing})
             continue
         spans_subscriptions = sharing[0].template is not None and limit.shared is not False
         if len(sharing) == 1 and not spans_subscriptions:
             continue
-        own = [str(d.broker) for d in sharing]
+        own = [d.broker_name for d in sharing]
         durable = [name for name in own if name not in brokers or not brokers[name].process_local]
         names = () if limit.each_process else (limit.store, app_store, *(durable or own))
         able = [name for name in filter(None, names) if name in brokers and brokers[name].offers(RateStore)]

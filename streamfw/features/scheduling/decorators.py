@@ -6,6 +6,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Never, TypeVar, Unpack
 
+from streamfw.util.conversions import exact_text, member_value
 from streamfw.vocabulary.declaration import SubscriberOptions, subscriber
 
 from .schedule import NO_ZONE, Cron, Every, Missed, Overlap
@@ -43,7 +44,8 @@ def every(
     """
     if without_unit or any(isinstance(number, str | timedelta) for number in (days, hours, minutes, seconds)):
         raise TypeError("@every takes a number with its unit: @every(seconds=60), or minutes=, hours=, days=")
-    return subscriber(Every(days * 86400 + hours * 3600 + minutes * 60 + seconds, missed, overlap, name), **options)
+    interval = days * 86400 + hours * 3600 + minutes * 60 + seconds
+    return subscriber(Every(interval, missed, overlap, exact_text(name)), **options)
 
 
 def cron(
@@ -63,7 +65,8 @@ def cron(
     `tz`: the time zone of the expression and of `at`. See `Cron` for the days on which clocks change. The rest is as
     for `every`.
     """
+    expression = member_value(expression)
     given: object = expression
     if not isinstance(given, str):
         raise TypeError('@cron takes a cron expression: @cron("0 3 * * *"). For an interval, use @every(minutes=5)')
-    return subscriber(Cron(expression, tz, missed, overlap, name), **options)
+    return subscriber(Cron(expression, member_value(tz), missed, overlap, exact_text(name)), **options)

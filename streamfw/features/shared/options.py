@@ -13,6 +13,7 @@ from streamfw.broker import Broker, Capabilities, Connection, Exemption, Subscri
 from streamfw.brokerkit.option_errors import near
 from streamfw.contracts.store.journals import JournalStore
 from streamfw.contracts.store_backed import StoreBackedSource
+from streamfw.util.conversions import member_value
 
 __all__ = ["Shared"]
 
@@ -46,7 +47,7 @@ class Shared(StoreBackedSource):
     )
 
     def __init__(self, log: Named, *, store: str | None = None, lease: float = 30.0) -> None:
-        self.log, self.store, self.lease = log, store, lease
+        self.log, self.store, self.lease = log, member_value(store), lease
         self._brokers: Mapping[str, Broker] = {}
         self._connection: Callable[[str], Connection] | None = None
 

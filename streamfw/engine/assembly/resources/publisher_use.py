@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from enum import Enum
 from typing import Any
 
 from streamfw.brokerkit.own_tables.options import QueueTable
 from streamfw.contracts.routing import DeclaresTargets
 from streamfw.engine.assembly.built import BuiltSubscriber
+from streamfw.engine.assembly.enum_names import with_plain_fields
 from streamfw.engine.assembly.findings import Findings
 from streamfw.engine.assembly.tables.table_homes import TableHomes
 from streamfw.engine.assembly.tables.table_routes import route_publisher
@@ -86,7 +86,7 @@ class PublisherUse:
             self._findings.wrong(
                 where, "allow_unroutable=True: the name is one of Jobs, and a discarded job never ends"
             )
-        declared = publisher._declared
+        declared = with_plain_fields(publisher._declared)
         if declared and isinstance(broker, DeclaresTargets) and (wrong := broker._add_target(declared)):
             self._findings.wrong(where, wrong)
         if publisher.table:
@@ -131,5 +131,5 @@ def unread_warnings(
 
 def _name_of_source(target: object) -> str | None:
     """Return the name of a queue, exchange or topic that was given as an object. Other libraries publish to those."""
-    name = None if isinstance(target, str | Enum) else getattr(target, "name", None)
+    name = None if isinstance(target, str) else getattr(target, "name", None)
     return name if isinstance(name, str) else None

@@ -12,6 +12,7 @@ from streamfw.broker import Broker, Connection
 from streamfw.codec import JsonCodec
 from streamfw.engine.assembly.built import AppDeclaration
 from streamfw.engine.assembly.checks.declaration_checks import call_mistakes, codec_mistake, middleware_mistakes
+from streamfw.engine.assembly.enum_names import with_plain_names
 from streamfw.engine.assembly.findings import Findings
 from streamfw.engine.assembly.selection import Selection
 from streamfw.engine.assembly.tables.table_homes import TableHomes
@@ -67,6 +68,7 @@ def make_services(
     """
     settings = given.settings
     brokers = make_brokers(settings, given.brokers, findings.errors)
+    declared = list(with_plain_names(declared, brokers, settings.name, findings))
     in_middleware = components_among(given.middleware, given.publish_middleware, *(d.middleware for d in declared))
     store_users = [given.outbox, *in_middleware, *components_among(given.components)]
     store = StoreUse(_store_name(settings.store, brokers, findings), brokers, declared, store_users)

@@ -1,0 +1,141 @@
+"""Decides what the member of an enum means in the source of a subscriber.
+
+A member means its value. But an f-string turns a member of ``class Queues(str, Enum)`` into ``Queues.ORDERS``, and up
+to 0.9.0 that text went into stored names: those of dead letters, inbox marks, limits, and some sources themselves.
+Where such a subscriber has worked, the member stays in its declaration, so that those names stay too.
+
+    source                                                       the member
+    ----------------------------------------------------------   ----------
+    a plain name on Kafka or RabbitMQ                            its value
+    a Topic without a pattern                                    its value
+    Queue, Channel, and a RabbitQueue without bindings           its value, with a warning
+    RabbitQueue or Stream whose Exchange has such a name too     its value
+    any other                                                    stays
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from copy import copy
+from typing import Final, TypeVar, cast
+
+import msgspec
+
+from streamfw.broker import Broker
+from streamfw.brokerkit.spelling import unwrapped
+from streamfw.features.shared.options import Shared
+from streamfw.util.conversions import exact_text, is_misformatted, name_text
+from streamfw.util.functions import location_of
+from streamfw.vocabulary.declaration import DEFAULT_DEAD_LETTER, Declaration
+
+from .findings import Findings
+
+__all__ = ["with_plain_fields", "with_plain_names"]
+
+T = TypeVar("T")
+
+_NEVER_STARTED: Final = ("kafka", "amqp")
+"""The schemes of the brokers on which a subscriber to such a member has failed at its start."""
+_DECLARED_FIELDS: Final = ("exchange", "bind", "retry_topic")
+"""The fields of sources with the names of further exchanges or topics. No stored name is derived from those."""
+
+
+def with_plain_names(
+    declared: Sequence[Declaration], brokers: Mapping[str, Broker], app_name: str, findings: Findings
+) -> Iterator[Declaration]:
+    """Yield the declarations with values in the place of members, and warn of the stored names that stay."""
+    for given in declared:
+        broker = brokers.get(given.broker) if isinstance(given.broker, str) else None
+        if broker is None or given.template is not None:
+            yield given
+            continue
+        url = unwrapped(getattr(broker, "real_url", broker.url)).lower()  # A test app shows the names of production.
+        d = msgspec.structs.replace(given, source=_plain_source(given.source, url))
+        for text in (*_source_warnings(given, d), *_group_warnings(d.group or app_name, url)):
+            findings.warn(f"{d.where} ({location_of(d.handler)}): {text}")
+        yield d
+
+
+def _plain_source(source: object, url: str) -> object:
+    if isinstance(source, str):
+        return exact_text(source) if url.startswith(_NEVER_STARTED) else source
+    if isinstance(source, Shared) and (log := _plain_source(source.log, url)) is not source.log:
+        shared = copy(source)
+        vars(shared)["log"] = log
+        return shared
+    return with_plain_fields(source, keeps_name=not _has_failed(source))
+
+
+def _has_failed(source: object) -> bool:
+    """Return whether this source object has got no messages in 0.9.0 if its name was such a member."""
+    if type(source).__name__ == "Topic":
+        return getattr(source, "pattern", None) is None
+    exchange = getattr(source, "exchange", None)
+    return _has_read_elsewhere(source) or is_misformatted(getattr(exchange, "name", None))
+
+
+def _has_read_elsewhere(source: object) -> bool:
+    """Return whether this source has read ``Queues.ORDERS``, while a publish of the member went to its value."""
+    kind = type(source).__name__
+    if kind == "RabbitQueue":
+        return getattr(source, "exchange", None) is None and not getattr(source, "bind", ())
+    return kind in ("Queue", "Channel")
+
+
+def with_plain_fields(value: T, keeps_name: bool = False) -> T:
+    """Return a source object or an exchange with plain text in its fields. It is the same object if nothing changes."""
+    if type(value) in (list, tuple):
+        parts = cast("Sequence[object]", value)
+        plain_parts = [with_plain_fields(part) for part in parts]
+        if all(plain is part for plain, part in zip(plain_parts, parts, strict=True)):
+            return value
+        return cast(T, plain_parts if isinstance(value, list) else tuple(plain_parts))
+    if not isinstance(value, msgspec.Struct):
+        return exact_text(value)
+    changes = {}
+    for field, given in msgspec.structs.asdict(value).items():
+        is_converted = field in _DECLARED_FIELDS or (field == "name" and not keeps_name)
+        plain = with_plain_fields(given) if is_converted else name_text(given)
+        if plain is not given:
+            changes[field] = plain
+    return msgspec.structs.replace(value, **changes) if changes else value
+
+
+def _source_warnings(given: Declaration, d: Declaration) -> Iterator[str]:
+    member = _name_in(given.source)
+    if not is_misformatted(member):
+        return
+    value = exact_text(member)
+    formatted = f"{member}"
+    cause = f"{member!r} is no member of a StrEnum"
+    if not is_misformatted(_name_in(d.source)):
+        if _has_read_elsewhere(d.source):
+            yield (
+                f"it reads {value!r}, but up to 0.9.0 it read {formatted!r}, because {cause}. If messages are "
+                f"published there, write the name {formatted!r}; otherwise make its class a StrEnum"
+            )
+    elif not isinstance(d.source, str):
+        letters = "" if d.listed_at is None else f", and its dead letters go to {d.listed_at!r}"
+        yield (
+            f"{cause}, so it is stored as {formatted!r}{letters}. A StrEnum gives {value!r} instead, but moves "
+            "nothing that is stored"
+        )
+    elif d.dead_letter == DEFAULT_DEAD_LETTER:
+        yield (
+            f"{cause}, so its dead letters go to {d.listed_at!r}. A StrEnum gives '{value}.dead' instead, but moves "
+            f"no letters and forgets the marks of an inbox. dead_letter={d.listed_at!r} ends this warning too"
+        )
+
+
+def _name_in(source: object) -> object:
+    if isinstance(source, Shared):
+        source = source.log
+    return source if isinstance(source, str) else getattr(source, "name", None)
+
+
+def _group_warnings(group: str, url: str) -> Iterator[str]:
+    if is_misformatted(group) and url.startswith("kafka"):
+        yield (
+            f"{group!r} is no member of a StrEnum, so the group on Kafka is '{group}'. A StrEnum gives the new group "
+            f"{exact_text(group)!r}, without offsets. To keep the offsets, write group='{group}'"
+        )

@@ -1,0 +1,200 @@
+"""Names, groups, keys and headers that are members of enums, on each broker."""
+
+from enum import Enum, StrEnum
+from uuid import uuid4
+
+import pytest
+
+from streamfw import App, DeadLetter, Message, Publisher, QueueTable, Shared, subscriber
+from streamfw.testing import TestApp
+from streamfw_kafka import Topic
+from streamfw_postgres import Log, Queue
+from streamfw_rabbit import Exchange, MemoryOffsets, RabbitQueue, Stream
+from streamfw_redis import Channel
+from tests.helpers import eventually
+
+BROKERS = ["memory", "sqlite", "postgres", "mysql", "redis", "nats", "kafka", "rabbit"]
+NEVER_STARTED = ("kafka", "rabbit")  # in 0.9.0, with a member of `class Queues(str, Enum)`
+
+
+@pytest.fixture
+def url(broker, request, tmp_path, migrated):
+    match broker:
+        case "memory":
+            return f"memory://{uuid4().hex}"
+        case "sqlite":
+            return f"sqlite:///{tmp_path}/queues.db"
+        case "postgres":
+            return request.getfixturevalue("database").dsn
+        case "kafka":
+            return request.getfixturevalue("kafka").url + "?create_topics=true"
+        case "redis" | "nats":
+            return request.getfixturevalue(f"own_{broker}").url
+    return request.getfixturevalue(broker).url
+
+
+def new_queues(base="str"):
+    """Return an enum with new values, because tests share a Kafka."""
+    values = {name: f"{name.lower()}-{uuid4().hex}" for name in ("ORDERS", "EVENTS", "BILLING", "ADA")}
+    if base == "StrEnum":
+        return StrEnum("Queues", values)
+    return Enum("Queues", values, type=str if base == "str" else None)
+
+
+def enum_warnings(app):
+    return [text for text in app.build().warnings if "StrEnum" in text]
+
+
+@pytest.mark.parametrize("base", ["str", "plain", "StrEnum"])
+@pytest.mark.parametrize("broker", BROKERS)
+async def test_a_member_means_its_value_and_stored_names_stay(broker, url, base):
+    queues = new_queues(base)
+    ada = queues.ADA
+    seen = []
+
+    @subscriber(queues.ORDERS)
+    async def ship(order: int, message: Message) -> DeadLetter:
+        seen.append((order, message.key, message.headers[ada.value]))
+        return DeadLetter("no tea")
+
+    publisher = Publisher(queues.ORDERS)
+    app = App(ship, name="shop", broker=url, publishers=[publisher])
+    stays = base == "str" and broker not in NEVER_STARTED
+    letters_at = "Queues.ORDERS.dead" if stays else f"{queues.ORDERS.value}.dead"
+    assert [repr(letters_at) in text for text in enum_warnings(app)] == [True] * stays
+
+    async def letter_ids():
+        letters = await (await app.connection().dead_letters(letters_at)).list()
+        return len(letters) == 3 and [letter.message_id for letter in letters]
+
+    async with app.running():
+        await app.publish(queues.ORDERS, 1, key=ada, headers={ada: ada}, message_id=ada)
+        await publisher.publish(2, key=ada, headers={ada: ada})
+        await app.publish(queues.ORDERS.value, 3, key=ada.value, headers={ada.value: ada.value})
+        assert ada.value in await eventually(letter_ids)
+    assert sorted(seen) == [(order, ada.value, ada.value) for order in (1, 2, 3)]
+
+
+SOURCES = {
+    "postgres-Queue": lambda queues: (Queue(queues.ORDERS), queues.ORDERS),
+    "postgres-Log": lambda queues: (Shared(Log(queues.ORDERS)), queues.ORDERS),
+    "rabbit-Stream": lambda queues: (Stream(queues.ORDERS, store=MemoryOffsets()), queues.ORDERS),
+    "redis-Channel": lambda queues: (Channel(queues.ORDERS), queues.ORDERS),
+    "kafka-Topic": lambda queues: (Topic(queues.ORDERS), queues.ORDERS),
+    "rabbit-RabbitQueue": lambda queues: (RabbitQueue(queues.ORDERS), queues.ORDERS),
+    "rabbit-Exchange": lambda queues: (
+        RabbitQueue(queues.ORDERS, exchange=Exchange(queues.EVENTS, "fanout")),
+        queues.EVENTS,
+    ),
+}
+
+
+@pytest.mark.parametrize(("broker", "make"), [(name.partition("-")[0], SOURCES[name]) for name in SOURCES], ids=SOURCES)
+async def test_a_source_gets_what_is_published_to_its_member(url, make):
+    queues = new_queues()
+    source, name = make(queues)
+    seen = []
+
+    @subscriber(source)
+    async def ship(order: int) -> None:
+        seen.append(order)
+
+    async with App(ship, name="shop", broker=url).running() as app:
+        await app.publish(name, 1)
+        await eventually(lambda: seen == [1])
+
+
+@pytest.mark.parametrize("broker", BROKERS[1:])
+async def test_a_group_has_the_stored_name_of_earlier_releases(broker, url):
+    queues = new_queues()
+    name = queues.ORDERS.value
+    seen = []
+
+    def app_in(group):
+        @subscriber(name, group=group)
+        async def ship(order: int) -> None:
+            seen.append(order)
+
+        return App(ship, broker=url)
+
+    async with app_in(queues.BILLING).running() as app:
+        await app.publish(name, 1)
+        await eventually(lambda: seen)
+    async with App(broker=url).running() as app:
+        await app.publish(name, 2)
+    async with app_in("Queues.BILLING" if broker == "kafka" else queues.BILLING.value).running():
+        await eventually(lambda: 2 in seen)
+    assert seen == [1, 2]
+
+
+@pytest.mark.kafka
+async def test_a_transaction_publishes_to_a_member(kafka):
+    queues = new_queues()
+    seen = []
+    app = App(name="shop", broker=f"{kafka.url}?create_topics=true")
+
+    @app.subscriber(queues.ORDERS, transactional=True, publishes=queues.EVENTS)
+    async def ship(order: int) -> int:
+        return order
+
+    @app.subscriber(queues.EVENTS)
+    async def note(order: int) -> None:
+        seen.append(order)
+
+    async with app.running():
+        await app.publish(queues.ORDERS, 1)
+        await eventually(lambda: seen == [1])
+
+
+def app_on(url, source, **options):
+    @subscriber(source, **options)
+    async def ship(order: int) -> None: ...
+
+    return App(ship, name="shop", broker=url)
+
+
+RABBIT = "amqp://127.0.0.1:1"
+POSTGRES = "postgresql://shop@127.0.0.1:1/shop"
+WORKED = {
+    "bound queue": (RABBIT, lambda name: RabbitQueue(name, exchange=Exchange("events", "fanout"))),
+    "stream": (RABBIT, lambda name: Stream(name, store=MemoryOffsets())),
+    "log": (POSTGRES, lambda name: Shared(Log(name))),
+    "table": (POSTGRES, lambda name: QueueTable(name, id="id")),
+}
+READ_ELSEWHERE = {
+    "unbound queue": (RABBIT, RabbitQueue),
+    "queue": (POSTGRES, Queue),
+    "channel": ("redis://127.0.0.1:1", Channel),
+}
+
+
+@pytest.mark.parametrize(("production", "make"), WORKED.values(), ids=WORKED)
+def test_a_source_that_has_worked_keeps_its_stored_name(production, make):
+    app = app_on(production, make(new_queues().ORDERS))
+    assert app.build().subscribers[0].subscription.name == "Queues.ORDERS"
+    assert "it is stored as 'Queues.ORDERS'" in enum_warnings(app)[0]
+
+
+@pytest.mark.parametrize(("production", "make"), READ_ELSEWHERE.values(), ids=READ_ELSEWHERE)
+def test_a_source_that_no_publish_of_its_member_reached_warns_of_its_former_name(production, make):
+    orders = new_queues().ORDERS
+    app = app_on(production, make(orders))
+    assert f"{app.build().subscribers[0].subscription.name}" == orders.value
+    assert "write the name 'Queues.ORDERS'" in enum_warnings(app)[0]
+
+
+def test_a_group_keeps_its_offsets():
+    app = app_on("kafka://127.0.0.1:1", "orders", group=new_queues().BILLING)
+    assert "write group='Queues.BILLING'" in enum_warnings(app)[0]
+
+
+def test_a_named_queue_for_the_letters_ends_the_warning():
+    assert enum_warnings(app_on("memory://", new_queues().ORDERS, dead_letter="Queues.ORDERS.dead")) == []
+
+
+@pytest.mark.parametrize("production", ["sqlite:///shop.db", "amqp://127.0.0.1:1"], ids=["stays", "converted"])
+async def test_a_test_app_has_the_names_of_production(production):
+    app = app_on(production, new_queues().ORDERS)
+    expected = app.build().subscribers[0].subscription.dead_letter
+    async with TestApp(app):
+        assert app.build().subscribers[0].subscription.dead_letter == expected
