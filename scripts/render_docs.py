@@ -81,6 +81,7 @@ Subscribers and publishes use the broker called `default` unless they name anoth
 `memory://`**, whose messages are lost with the process, and the app warns. A second broker is one more table, such as
 `[brokers.db]` for a [store](../databases/store.md).
 
+- In code, a URL may also be one of pydantic, such as a `PostgresDsn`. A URL or a password may be a `SecretStr`.
 - Arguments of `App` override the environment, and the environment overrides the file. The app warns if its code
   overrides a variable's URL.
 - Values are not expanded: with `http_token = "${{TOKEN}}"`, that text is the token. Set `STREAMFW_HTTP_TOKEN` instead.

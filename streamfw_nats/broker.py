@@ -9,6 +9,7 @@ import msgspec
 
 from streamfw.broker import REPLY_PREFIX, Broker, Capabilities, Connection, Exemption, Subscription
 from streamfw.brokerkit import Password, address
+from streamfw.brokerkit.spelling import clean_url
 
 from .connection import NatsConnection
 from .exemptions import differences, exemptions
@@ -84,7 +85,7 @@ class NatsBroker(Broker):
         max_body: int | None = None,
     ) -> None:
         given = {name: value for name, value in locals().items() if name in Settings.__struct_fields__}
-        super().__init__(in_one_form(url))
+        super().__init__(in_one_form(clean_url(url)))
         self._settings = settings = parsed(self.url, given)
         can = msgspec.structs.replace(self.capabilities, max_body=settings.max_body, kept=settings.declare == "create")
         if not settings.bucket:

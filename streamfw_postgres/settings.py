@@ -13,7 +13,9 @@ from typing import Any, Final, get_args
 from streamfw.brokerkit.leases.rows import lease_mistakes
 from streamfw.brokerkit.option_errors import refuse
 from streamfw.brokerkit.secrets import Password, Secret
+from streamfw.brokerkit.spelling import clean_url
 from streamfw.brokerkit.urls import BrokerOptions, OptionReader, range_mistakes
+from streamfw.util.conversions import url_text
 from streamfw_postgres.schema.identifiers import DEFAULT_SCHEMA, checked_schema
 from streamfw_postgres.sessions.database import EMBEDDED, Database
 from streamfw_postgres.sessions.pooler import PoolMode
@@ -103,9 +105,9 @@ def parsed(url: str, **options: Any) -> Settings:
 
     Raises `ValueError`, which names the option but never shows what may be a password.
     """
-    if re.search("[?&]direct_url=", url):  # its password would be shown with the URL
+    if re.search("[?&]direct_url=", clean_url(url)):  # its password would be shown with the URL
         raise ValueError("url: direct_url cannot stand in it: give it as an option of its own")
-    if not isinstance(options.get("direct_url"), str | None):
+    if not isinstance(url_text(options.get("direct_url")), str | None):
         raise ValueError("direct_url: a URL as text is needed")
     dsn, own = split_url(url, _OPTIONS.names)
     values = _OPTIONS.query(own) | _OPTIONS.given(options)

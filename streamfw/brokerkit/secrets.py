@@ -12,6 +12,7 @@ from concurrent.futures import Future
 from typing import Final, TypeAlias
 
 from streamfw.errors import BrokerUnavailable
+from streamfw.util.conversions import secret_text
 from streamfw.util.daemon_thread import in_daemon_thread
 from streamfw.util.signatures import signature_of
 
@@ -43,6 +44,7 @@ class Secret:
     def __init__(
         self, password: Password | None = None, file: str | os.PathLike[str] | None = None, *, option: str = "password"
     ) -> None:
+        password = secret_text(password)
         self._password, self._option = password, option
         self._stuck: set[Future[object]] = set()
         self._file = None if file is None else os.path.abspath(file)
@@ -87,7 +89,7 @@ class Secret:
             # Its text may quote the secret, so it is neither shown nor chained.
             problem = f"did not return within {timeout:g} s" if limit.expired() else f"raised {type(error).__name__}"
         else:
-            return _checked(value, where)
+            return _checked(secret_text(value), where)
         raise SecretUnavailable(f"{where} {problem}")
 
     async def _called(self, function: Callable[[], object]) -> object:

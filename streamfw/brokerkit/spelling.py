@@ -5,6 +5,9 @@ from __future__ import annotations
 import re
 from typing import Final, get_args
 
+from streamfw.util.advice import as_url
+from streamfw.util.conversions import url_text
+
 from .option_errors import choices_of
 
 __all__ = ["LONGEST_URL", "clean_url", "spelt_for", "unwrapped"]
@@ -36,6 +39,10 @@ def spelt_for(kind: object, text: str) -> str:
 
 def clean_url(url: str) -> str:
     """Return `url` unwrapped, with its scheme in lower case. Raises `ValueError`, which shows no part of it."""
+    given: object = url_text(url)
+    if not isinstance(given, str):
+        raise ValueError(f"url: text is needed, not {type(given).__name__}{as_url(given)}")
+    url = given
     if len(url) > LONGEST_URL:
         raise ValueError(f"url: has {len(url):,} characters; the limit is {LONGEST_URL:,}")
     url = unwrapped(url)

@@ -8,7 +8,6 @@ password.
 from __future__ import annotations
 
 import hashlib
-import os
 import re
 import ssl
 from collections.abc import Collection, Iterable, Mapping
@@ -17,6 +16,9 @@ from typing import Any, Final, TypeAlias
 from urllib.parse import unquote
 
 import msgspec
+
+from streamfw.util.advice import as_text
+from streamfw.util.conversions import name_text, path_text, secret_text, url_text
 
 from .option_errors import choices_of, near, refuse
 from .spelling import clean_url, spelt_for
@@ -37,6 +39,16 @@ class BrokerOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 def _is_password(option: str) -> bool:
     return option.endswith("password")
+
+
+def _plain(option: str, value: object) -> object:
+    """Return the value of an argument as text, if it stands for text."""
+    value = path_text(value)
+    if _is_password(option):
+        return secret_text(value)
+    if option.endswith("_url"):
+        return url_text(value)
+    return name_text(value)
 
 
 class OptionReader:
@@ -89,7 +101,7 @@ class OptionReader:
     def given(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """Return the options that are not None, converted to their types. Raises `ValueError`."""
         return {
-            name: self._converted(name, os.fspath(value) if isinstance(value, os.PathLike) else value, strict=True)
+            name: self._converted(name, _plain(name, value), strict=True)
             for name, value in options.items()
             if value is not None
         }
@@ -109,6 +121,8 @@ class OptionReader:
             shown = "" if _is_password(name) else f"={value!r}"
             named = choices_of(self._types[name])
             needed = f"one of {', '.join(named)} is needed" if named else str(error)
+            if needed.startswith("Expected `str") and not _is_password(name):
+                needed += as_text(value)
             raise ValueError(f"{name}{shown}: {needed}") from None
 
 

@@ -30,6 +30,7 @@ import msgspec
 
 from streamfw.brokerkit.spelling import unwrapped
 from streamfw.errors import ConfigError
+from streamfw.util.conversions import exact_text
 
 from .brokers import is_secret, options_for
 from .conversion import converted
@@ -94,7 +95,7 @@ def read(
     environ = os.environ if environ is None else environ
     named = path if path is not None else unwrapped(environ.get(CONFIG, "")) or None
     reading = _Reading()
-    file = Path(named or "streamfw.toml")
+    file = Path(exact_text(named) or "streamfw.toml")
     with reading.collecting():
         in_file = read_toml(file, required=named is not None)
         reading.tree = _merged(_defaults, in_file)

@@ -52,6 +52,7 @@ from streamfw.message.delivery import Delivery
 from streamfw.outcome import Outcome
 from streamfw.util.addresses import address_of_url
 from streamfw.util.cancellation import to_its_end
+from streamfw.util.conversions import url_text
 
 from .administration import DeadLetters, QueueStatus
 from .limits import LimitKind
@@ -434,7 +435,7 @@ class Broker(ABC):
     """Code for a source object that does subscribe by a pattern, if the broker has one. That warning proposes it."""
 
     def __init__(self, url: str) -> None:
-        self.url = url
+        self.url = url_text(url)
 
     @abstractmethod
     def new_connection(self) -> Connection:

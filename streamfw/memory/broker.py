@@ -115,7 +115,7 @@ class MemoryBroker(Broker, SimulatedDatabase):
     ) -> None:
         super().__init__(url)
         self.connection_type = self.connection_type or MemoryConnection
-        scheme, separator, name = url.partition("://")
+        scheme, separator, name = str(self.url).partition("://")
         if scheme != "memory" or not separator or "?" in name:
             raise ValueError(f"{self.describe()!r}: a memory broker's URL is memory:// or memory://name")
         for option, value in (("max_messages", max_messages), ("max_bytes", max_bytes), ("max_body", max_body)):

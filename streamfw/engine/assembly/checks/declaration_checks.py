@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from os import PathLike
 from typing import Any
 
 from streamfw.brokerkit.option_errors import near
@@ -13,7 +14,7 @@ from streamfw.contracts.limits import Limit, limits_of
 from streamfw.engine.assembly.transaction_plan import requested_database
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.outcome import Backoff, DeadLetter, Drop, Outcome
-from streamfw.util.advice import FOR_TIME_ZONES, as_attempts, as_seconds
+from streamfw.util.advice import FOR_TIME_ZONES, as_attempts, as_seconds, as_text
 from streamfw.util.bytecode import returns_only_none
 from streamfw.util.functions import name_of
 from streamfw.util.signatures import signature_of
@@ -88,9 +89,13 @@ def _texts(d: Declaration) -> Iterator[tuple[str, str]]:
         if value is None and optional:
             continue
         if not isinstance(value, str):
-            yield option, f"{value!r} is not text"
+            yield option, f"{value!r} is not text{_advice_for_name(value)}"
         elif not value:
             yield option, "is an empty name"
+
+
+def _advice_for_name(value: object) -> str:
+    return as_text(value) if isinstance(value, PathLike) or hasattr(value, "get_secret_value") else ""
 
 
 def _numbers(d: Declaration) -> Iterator[tuple[str, str]]:

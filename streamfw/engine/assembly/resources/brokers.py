@@ -12,6 +12,8 @@ from streamfw.config.brokers import make_broker, options_for
 from streamfw.config.placeholders import placeholder_warnings
 from streamfw.config.settings import BrokerTable, Settings
 from streamfw.errors import ConfigError, StreamError
+from streamfw.util.advice import as_url
+from streamfw.util.conversions import url_text
 from streamfw.util.django_setup import has_django_application
 
 __all__ = ["make_brokers", "memory_warning", "origins_of", "system_of", "warning_once"]
@@ -82,9 +84,9 @@ def _made(settings: Settings, name: str, given: Any) -> Broker:
         options = options_for(given, settings.brokers.get(name, {}))
         return make_broker(f"brokers.{name}", given, options)
     if not isinstance(given, Mapping):
-        raise ConfigError(f"brokers.{name}", f"is a URL or a Broker, not {type(given).__name__}")
+        raise ConfigError(f"brokers.{name}", f"is a URL or a Broker, not {type(given).__name__}{as_url(given)}")
     options = dict(given)
-    url = options.pop("url", None)
+    url = url_text(options.pop("url", None))
     if not url:
         raise ConfigError(f"brokers.{name}.url", "the broker's URL is missing")
     return make_broker(f"brokers.{name}", url, options)
