@@ -152,10 +152,10 @@ def _is_json(body: bytes) -> bool:
 
 def _warn_of_broken_json(body: bytes) -> None:
     """Warn of a body that is meant to have fields, but is not JSON. It is no error: subscribers may take any bytes."""
-    if (encoding := _wide_encoding(body)) is not None:
+    if (encoding := _other_encoding(body)) is not None:
         warn(
             f"{_NOT_JSON}: it is in {encoding}, and JSON needs UTF-8. In PowerShell, write the file with "
-            "`Set-Content -Encoding utf8` instead of `>`."
+            "`Set-Content -Encoding utf8`."
         )
         return
     if not _LIKE_FIELDS.match(body):
@@ -170,10 +170,20 @@ def _warn_of_broken_json(body: bytes) -> None:
         )
 
 
-def _wide_encoding(body: bytes) -> str | None:
-    """Return ``UTF-16`` or ``UTF-32`` if the body is JSON, or meant to have fields, in that encoding."""
+def _is_utf8(body: bytes) -> bool:
+    try:
+        body.decode()
+    except UnicodeDecodeError:
+        return False
+    return True
+
+
+def _other_encoding(body: bytes) -> str | None:
+    """Return the encoding of a body that is JSON, or meant to have fields, unless it is UTF-8."""
     encoding = json.detect_encoding(body)
     if encoding.startswith("utf-8"):
+        if _LIKE_FIELDS.match(body) and not _is_utf8(body) and _is_json(body.decode("latin-1").encode()):
+            return "a code page such as Windows-1252"
         return None
     try:
         as_utf8 = body.decode(encoding).encode()

@@ -77,13 +77,15 @@ async def test_a_body_that_is_nearly_json_is_published_with_a_warning(run, body,
         ("{id: 1}".encode("utf-16"), "UTF-16"),
         ("17\r\n".encode("utf-16"), "UTF-16"),
         ('{"id": 1}'.encode("utf-32"), "UTF-32"),
+        ('{"item": "thé"}'.encode("cp1252"), "a code page"),
+        ('{"item": "thé"}'.encode(), None),
         ('{"id": 1}'.encode("utf-8-sig"), None),
         ("plain text".encode("utf-16"), None),
         (b"\xff\xfe\x00\xd8binary", None),
         (b"\x00\x00\x00\x31", None),
     ],
 )
-async def test_json_in_a_wide_encoding_is_published_unchanged_with_a_warning(url, run, tmp_path, content, named):
+async def test_json_in_another_encoding_is_published_unchanged_with_a_warning(url, run, tmp_path, content, named):
     received = []
 
     @subscriber("orders")
