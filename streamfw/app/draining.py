@@ -31,6 +31,7 @@ _ANSWER: Final = 3.0  # seconds for one count
 _ARRIVAL: Final = 10.0  # seconds for a due letter to arrive; Kafka rebalances when the subscriber has left
 _BEHIND_RETRY: Final = 1.0  # the same while a retry waits in this process, which the broker may count as due
 _FOR_OLDER: Final = 1.0  # seconds from the stop of an app in which older letters may begin
+_UNTIL_COMMITTED: Final = 0.5  # seconds in which Kafka may still count a letter that is done
 _REMAIN: Final = (
     "%s has ended, but dead letters still wait at %r: %s gets them, and `dlq list` shows them, only when this "
     "subscriber runs again, or in another process"
@@ -83,7 +84,7 @@ class _LastLetters:
         """Return when no further letter should begin, because of the deadline or of the app's stop."""
         tasks = [
             asyncio.create_task(self._wait_for_letters(deadline)),
-            asyncio.create_task(self._keep_older_letters_out(app_stop)),
+            asyncio.create_task(self._limit_calls_of_stop(app_stop)),
         ]
         try:
             ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -136,16 +137,16 @@ class _LastLetters:
             else:
                 empty_counts = 0 if (await self._count()).due else empty_counts + 1
 
-    async def _keep_older_letters_out(self, app_stop: asyncio.Event) -> None:
+    async def _limit_calls_of_stop(self, app_stop: asyncio.Event) -> None:
         """After `_FOR_OLDER`, allow one call for each letter that this drain has made. Return when none can follow."""
         await app_stop.wait()
         pump = self._pump
-        had_backlog = self._is_busy()
+        was_busy = self._is_busy()
         await asyncio.sleep(_FOR_OLDER)
         pump.pause()
         await pump.until_quiet()
-        if had_backlog and (await self._count()).due > self._made_in_drain():
-            return  # Older letters are still first in the queue, so no call would reach those of this drain.
+        if was_busy and not await self._new_letter_comes_first():
+            return
 
         earlier_calls = self._calls()
         while True:
@@ -157,6 +158,16 @@ class _LastLetters:
             else:
                 return
             await asyncio.sleep(_LOOK)
+
+    async def _new_letter_comes_first(self) -> bool:
+        """Wait for this drain's first letter. Return False if it makes none, or if older letters are ahead of it."""
+        countable_at = self._clock() + _UNTIL_COMMITTED
+        while self._subscriber_runs() and not self._made_in_drain():  # noqa: ASYNC110
+            await asyncio.sleep(_LOOK)
+        if not self._made_in_drain():
+            return False
+        await asyncio.sleep(countable_at - self._clock())
+        return (await self._count()).due <= self._made_in_drain()
 
     def _made_in_drain(self) -> int:
         made: int = self._failing.pump.counters.dead

@@ -16,6 +16,12 @@ from .test_templates import PLAIN, SERVERS
 REMAIN = "dead letters still wait"
 
 
+def pumps_of(app):
+    """Return the pumps of the subscriber and of its letters' handler. A store adds further subscribers."""
+    (handler,) = [subscriber for subscriber in app.build().subscribers if subscriber.letters_of is not None]
+    return handler.letters_of.pump, handler.pump
+
+
 async def fail_during_the_drain(cell, refund, is_template, drain_timeout=PATIENCE, is_paused=False):
     """Return the number of listed letters."""
     form = FORMS[cell.form]
@@ -82,7 +88,7 @@ async def test_a_stop_leaves_a_backlog_to_the_next_run(cell, caplog):
 
     async with app.running():
         await app.publish_many(cell.site.name, list(range(30)))
-        shipping, refunding = (subscriber.pump for subscriber in app.build().subscribers)
+        shipping, refunding = pumps_of(app)
         await eventually(lambda: shipping.counters.dead == 30 and refunding.in_flight)
         has_backlog.set()
     assert len(refunds) < 30
@@ -92,6 +98,38 @@ async def test_a_stop_leaves_a_backlog_to_the_next_run(cell, caplog):
     async with app.running():
         await eventually(lambda: len(refunds) >= 30)
     assert sorted(refunds) == list(range(30))
+
+
+@pytest.mark.slow
+@cells(SERVERS, among=PLAIN)
+async def test_a_letter_that_ends_during_a_stop_is_no_backlog(cell, caplog):
+    """Kafka counts it until its offset is committed."""
+    refunds = []
+
+    async def refund(order: int) -> None:
+        await eventually(lambda: shipping.state != "live")
+        if order == 1:
+            await asyncio.sleep(1.5)
+        refunds.append(order)
+
+    form = FORMS[cell.form]
+    app = App(name=cell.site.name, brokers=form.brokers(cell.site, LONG), store=form.app_store, watchdog=None)
+
+    @app.subscriber(cell.site.name, on_dead_letter=refund)
+    async def ship(order: int) -> None:
+        if order == 2:
+            await eventually(lambda: refunds)
+            await asyncio.sleep(1)
+        raise DeadLetter("no such address")
+
+    async with app.running():
+        shipping, refunding = pumps_of(app)
+        await app.publish(cell.site.name, 1)
+        await eventually(lambda: refunding.worker_pool.at_work)
+        await app.publish(cell.site.name, 2)
+        await eventually(lambda: shipping.worker_pool.at_work)
+    assert refunds == [1, 2]
+    assert REMAIN not in caplog.text
 
 
 @pytest.mark.parametrize("is_template", [True, False])
