@@ -21,6 +21,8 @@ from sqlalchemy.orm import (
 
 from streamfw import App, Message
 from streamfw.brokerkit.store.callers import value_of
+from streamfw.unit_of_work import after_commit
+from tests.helpers import eventually
 
 from .test_joined_sessions import maker, on, sales  # noqa: F401
 
@@ -335,3 +337,66 @@ async def test_the_objects_of_a_dropped_session_that_has_published_can_join_anot
         with blocking_maker() as session:
             session.add(charge)
             assert charge.amount == 1
+
+
+@on("sqlite")
+async def test_a_step_after_the_rollback_can_commit_what_the_attempt_has_added(site, maker, caplog):
+    async def handler(n: int, message: Message):
+        async def save():
+            async with audit:
+                await audit.commit()
+
+        audit = maker()
+        await after_commit(save, otherwise=save)
+        audit.add(Charge(amount=message.attempt))
+        call_bank(message)
+
+    await sales(site, maker, handler, **OPTIONS)
+    assert charges(site) == [1, 2, 3]
+    assert NOT_CLOSED not in caplog.text
+
+
+@on("postgres")
+@pytest.mark.parametrize("first_use", ["add", "query", "commit"])
+async def test_the_next_message_of_a_thread_does_not_commit_the_row_of_a_failed_call(site, blocking_maker, first_use):
+    async def reports_errors(message, call_next):
+        if message.body == b"2":
+            await has_failed.wait()
+        try:
+            return await call_next(message)
+        except ConnectionError:
+            has_failed.set()
+            await eventually(lambda: 2 in handled)
+            raise
+
+    def handler(n: int):
+        if n == 1 and not handled:
+            session.add(Charge(amount=0))
+            raise ConnectionError("the bank is down")
+        if first_use == "add":
+            session.add(Charge(amount=n))
+        elif first_use == "query":
+            session.scalars(select(Wallet)).all()
+        session.commit()
+        handled.append(n)
+
+    has_failed = asyncio.Event()
+    handled = []
+    with blocking_maker() as session:
+        await sales(site, blocking_maker, handler, [1, 2], attempts=3, workers=2, middleware=[reports_errors])
+    assert charges(site) == ([1, 2] if first_use == "add" else [])
+
+
+@on("sqlite")
+async def test_a_list_that_the_program_holds_still_belongs_to_its_object(site, maker):
+    async def handler(n: int, message: Message):
+        held.append(Charge(amount=n))
+        call_bank(message)
+        await session.commit()
+
+    async with maker(expire_on_commit=False) as session:
+        wallet = await session.get(Wallet, 1, options=[selectinload(Wallet.charges)])
+        held = wallet.charges
+        await session.commit()
+        await sales(site, maker, handler, [1, 2], **OPTIONS)
+    assert site.sql("select amount from charge where wallet_id = 1 order by 1") == [(1,), (2,)]

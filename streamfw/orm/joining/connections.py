@@ -134,7 +134,7 @@ class Guest(SharedConnection):
         if self.session is None or not self.session.in_transaction():
             self.session = session
         self._scope.use_of(session)
-        self._scope.changes_in(session)
+        self._scope.note_use(session)
 
     def check_options(self, options: Mapping[str, object]) -> None:
         """Refuse a stricter isolation than the transaction has."""

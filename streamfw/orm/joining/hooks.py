@@ -43,6 +43,7 @@ def admit_guests() -> None:
     setattr(Engine, "raw_connection", warn_and_connect)  # noqa: B010
     event.listen(Session, "after_transaction_create", _note_transaction)
     event.listen(Session, "before_attach", _note_attach, raw=True)
+    event.listen(Session, "before_flush", _note_coming_flush)
     event.listen(Session, "after_begin", _note_session)
     event.listen(Session, "after_flush", _note_flush)
     event.listen(Mapper, "refresh", _note_bulk_update, raw=True)
@@ -68,7 +69,7 @@ def _note_transaction(session: Session, transaction: SessionTransaction) -> None
     if scope is None:
         return
     if transaction.parent is None:
-        scope.changes_in(session)
+        scope.note_use(session)
     if not isinstance(scope.host, Host):
         # A test may have bound the maker to its connection. As a guest there, a session behaves as in production.
         connect_through_engine(transaction, scope.host)
@@ -76,7 +77,12 @@ def _note_transaction(session: Session, transaction: SessionTransaction) -> None
 
 def _note_attach(session: Session, state: InstanceState[object]) -> None:
     if (scope := _scope_of_session(session)) is not None:
-        scope.changes_in(session).note_attach(state)
+        scope.note_use(session).note_attach(state)
+
+
+def _note_coming_flush(session: Session, *_: object) -> None:
+    if (scope := _scope_of_session(session)) is not None:
+        scope.note_use(session)
 
 
 def _note_session(session: Session, _: SessionTransaction, connection: Connection) -> None:

@@ -27,6 +27,7 @@ _NOT_CLOSED: Final = (
 
 # Closing a session replaces its identity map. So the map of a failed attempt tells whether the session is still open.
 _maps_of_failures: Final[WeakKeyDictionary[Session, ref[IdentityMap]]] = WeakKeyDictionary()
+# The scope that has used each session last.
 _latest_users: Final[WeakKeyDictionary[Session, ref[KeptSessions]]] = WeakKeyDictionary()
 
 
@@ -38,11 +39,8 @@ class KeptSessions:
         self._where = where
         self._new_position = new_position
         self._changes: WeakKeyDictionary[Session, list[UnflushedChanges]] = WeakKeyDictionary()
-        self._maps: WeakKeyDictionary[Session, ref[IdentityMap]] = WeakKeyDictionary()
-        self._with_earlier_changes: WeakSet[Session] = WeakSet()
-
-    def __bool__(self) -> bool:
-        return bool(self._changes)
+        self._maps: WeakKeyDictionary[Session, ref[IdentityMap]] = WeakKeyDictionary()  # as of their last use here
+        self._with_earlier_changes: WeakSet[Session] = WeakSet()  # those that came with changes of other messages
 
     def note_use(self, session: Session, call: int) -> UnflushedChanges:
         """Return the record of what `call` changes in the session."""
@@ -57,18 +55,35 @@ class KeptSessions:
         return changes[-1]
 
     def _note_first_use(self, session: Session) -> None:
+        if session in _latest_users and (previous := _latest_users[session]()) is not None:
+            previous._hand_over(session)
         failed_map = _maps_of_failures.pop(session, None)
         if failed_map is not None and failed_map() is session.identity_map:
             warn_once(self._where, _NOT_CLOSED)
         if has_changes(session):
             self._with_earlier_changes.add(session)
 
-    def discard_changes(self, since: int) -> None:
+    def _hand_over(self, session: Session) -> None:
+        """A thread can take its session to its next message while middleware or a rollback still delays the discard."""
+        for changes in list(self._changes[session]):
+            if changes.has_failed and changes.has_any_of_ours(session):
+                self.note_failure(session)
+                changes.expunge_new_objects(session)
+
+    def _sessions(self) -> list[Session]:
+        references = self._changes.keyrefs()  # a copy, because a thread may still add one
+        return [session for reference in references if (session := reference()) is not None]
+
+    def note_end(self, failed: bool, since: int = 0) -> None:
+        """Note how the calls from the position `since` on have ended. Middleware may yet catch their error."""
+        for session in self._sessions():
+            for changes in self._changes[session]:
+                if changes.position >= since:
+                    changes.has_failed = failed
+
+    def discard_changes(self, since: int = 0) -> None:
         """Discard what the calls have left unflushed from the position `since` on."""
-        for reference in self._changes.keyrefs():  # a copy, because a thread may still add one
-            session = reference()
-            if session is None:
-                continue
+        for session in self._sessions():
             changes = self._changes[session]
             while changes and changes[-1].position >= since:
                 self._discard(session, changes.pop())
@@ -77,7 +92,7 @@ class KeptSessions:
         if not changes.has_any_of_ours(session):
             return
         self.note_failure(session)
-        # A thread may have taken the session to its next message. Only new objects are known to be this call's then.
+        # After `_hand_over`, only the new objects are known to be this call's.
         is_unshared = _latest_users[session]() is self and not private.has_connection(session)
         changes.expunge_new_objects(session)
         if is_unshared:

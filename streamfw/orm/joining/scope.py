@@ -135,10 +135,13 @@ class Scope:
             self.is_over = True
             self._loan.lost |= self._mutex.locked()
             _VISIT.reset(token)
+            self._kept.note_end(failed=not succeeded)
+            if not succeeded:  # as a step, because the program's own steps may still commit those changes
+                self.watch.steps.append((None, self._kept.discard_changes))
             if self._sessions:
                 self.watch.steps.append((None, self._mark_sessions_stale))
-            if self.guests or (self._kept and not succeeded):
-                await self._run(partial(self.dismiss, failed=False) if succeeded else self._clean_up_failure)
+            if self.guests:
+                await self._run(partial(self.dismiss, failed=not succeeded))
 
     async def _wait_for_statement(self) -> None:
         """End the scope. A task that the handler has left behind may be using the connection."""
@@ -149,22 +152,12 @@ class Scope:
     def dismiss(self, failed: bool, since: int = 0) -> None:
         """Take the connection from open sessions, because a scoped session would use it for its next message. After a
         success, one that has written stays, because its provider may yet commit."""
+        self._kept.note_end(failed, since)
         for guest in list(self.guests):
             if guest.position >= since and (failed or not guest.has_written()):
                 guest.dismiss(failed)
 
-    def _clean_up_failure(self, since: int = 0) -> None:
-        self._kept.discard_changes(since)
-        self.dismiss(failed=True, since=since)
-
-    def leave_thread(self, failed: bool, since: int) -> None:
-        """End the call of a `def` handler. Middleware may yet catch its error, and commit its unflushed changes."""
-        is_called_by_middleware = self._visit().call >= 0
-        if failed and not is_called_by_middleware:
-            self._kept.discard_changes(since)
-        self.dismiss(failed, since)
-
-    def changes_in(self, session: Session) -> UnflushedChanges:
+    def note_use(self, session: Session) -> UnflushedChanges:
         """Note that the running call uses a session, and return the record of its unflushed changes."""
         return self._kept.note_use(session, self._visit().call)
 
@@ -180,7 +173,7 @@ class Scope:
 
     def correct(self, session: Session) -> None:
         """Correct a session that has outlived a failed attempt."""
-        self.changes_in(session)
+        self.note_use(session)
         correct_if_stale(session, self.began, self._sessions.setdefault(session, []))
 
     def _mark_sessions_stale(self, since: int = -1) -> None:
@@ -207,7 +200,8 @@ class Scope:
             await self._mutex.acquire_in_loop()
             self._mutex.release()
             self.ledger.forgive(position)
-            await self._run(partial(self._clean_up_failure, since=position))
+            await self._run(partial(self.dismiss, failed=True, since=position))
+            self._kept.discard_changes(since=position)
             self._mark_sessions_stale(since=position)
             self.began = moment()
 

@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary, WeakSet
 from sqlalchemy import Dialect
 from sqlalchemy.orm import InstanceState, LoaderCallableStatus, Session, SessionTransactionOrigin
 from sqlalchemy.orm.attributes import instance_state, set_attribute, set_committed_value
+from sqlalchemy.orm.collections import collection_adapter
 
 from streamfw.brokerkit.private import sqlalchemy as private
 
@@ -37,6 +38,7 @@ class UnflushedChanges:
     def __init__(self, session: Session, dialect: Dialect, call: int, position: int) -> None:
         self.call = call
         self.position = position
+        self.has_failed = False
         self._dialect = dialect
         self._added: WeakSet[_State] = WeakSet()
         self._deleted_before = WeakSet(map(instance_state, session.deleted))
@@ -109,13 +111,23 @@ def _revert_to_row(session: Session, state: _State, name: str) -> None:
     loaded = state.committed_state[name]
     relationship = state.mapper.relationships.get(name)
     is_collection = relationship is not None and relationship.uselist
-    if is_collection and not isinstance(loaded, list):  # it was not loaded, or is write-only
+    if is_collection and not (isinstance(loaded, list) and name in state.dict):  # not loaded, or write-only
         session.expire(state.object, [name])
+    elif is_collection:
+        _refill(state, name, loaded)
     elif not isinstance(loaded, LoaderCallableStatus):
         set_committed_value(state.object, name, loaded)
     elif relationship is not None or not _was_changed_in_place(state, name):
         state.dict.pop(name, None)
         del state.committed_state[name]
+
+
+def _refill(state: _State, name: str, loaded: list[object]) -> None:
+    """Restore a collection in place, because the program may hold it in a variable."""
+    collection = collection_adapter(state.dict[name])
+    collection.clear_without_event()
+    collection.append_multiple_without_event(loaded)
+    del state.committed_state[name]
 
 
 def _was_changed_in_place(state: _State, name: str) -> bool:
