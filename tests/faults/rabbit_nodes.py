@@ -66,14 +66,14 @@ class NodeRun:
 
 
 def _replica(ledger: RabbitLedger, url: str, transport: TransportName, chance: random.Random) -> App:
+    @subscriber(ORDERED, workers=4, ordered_by="key")
+    @subscriber(PLAIN, workers=4)
     async def handle(message: Message) -> None:
         began = time.monotonic_ns()
         await asyncio.sleep(chance.random() * 0.05)
         ledger.handled(began, message)
 
-    ordered = subscriber(ORDERED, workers=4, ordered_by="key")(handle)
-    plain = subscriber(PLAIN, workers=4)(handle)
-    return App(ordered, plain, name=GROUP, broker=RabbitBroker(url, transport=transport))
+    return App(handle, name=GROUP, broker=RabbitBroker(url, transport=transport))
 
 
 class _Outages:
