@@ -47,6 +47,7 @@ from streamfw_rabbit.amqp.channel import Channel, FieldValue
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import Closed, NotFound
 from streamfw_rabbit.topology.declarations import Plan
+from streamfw_rabbit.topology.server_versions import KEEPS_DISPLACED
 
 from .consumer_timeout import LIFTED_TIMEOUT
 
@@ -62,6 +63,7 @@ _GROWTH: Final = 8
 _SAMPLE: Final = 8  # settled messages needed to measure the pace
 _AHEAD: Final = 1.0  # seconds of work that may wait in this process
 _MOST: Final = 65535  # AMQP's prefetch has 16 bits
+_TOP_PRIORITY: Final = 2**31 - 1
 _WEIGHT: Final = 0.1  # weight of the newest body in the average
 _PATIENCE: Final = 0.1  # seconds to wait until the whole prefetch is out
 _REST: Final = 1.0  # seconds until the next attempt
@@ -360,6 +362,19 @@ class Consumer:
         self._ended = True
         await self.rest()
         await self._end()
+
+    @property
+    def may_stay_behind(self) -> bool:
+        """Whether the queue may keep this consumer after its channel has ended; see `KEEPS_DISPLACED`. A queue that
+        others have declared is left out, because it may serve several consumers in turn."""
+        is_single_active = self._plan.is_single_active_quorum and self._plan.declare == "declare"
+        return bool(self._tag) and is_single_active and self._version >= KEEPS_DISPLACED
+
+    async def displace(self) -> None:
+        """Start a second consumer on the channel, which becomes active when this one has no messages. Returns when the
+        deliveries under way have arrived. Raises a `BrokerError`."""
+        await self._channel.consume(self._plan.queue, f"{self._tag}-last", arguments={"x-priority": _TOP_PRIORITY})
+        await self.heard()
 
     async def rest(self) -> None:
         """Return when acknowledgements are no longer held back, or the server does not answer."""

@@ -681,6 +681,7 @@ class RabbitSource(Source):
         try:
             if self._recovery is not None:
                 await self._recovery.notebook.store()
+            await held.step_down()
         finally:
             await held.channel.close()
 

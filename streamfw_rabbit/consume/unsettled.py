@@ -8,9 +8,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final, cast
 
 from streamfw.broker import Delivery, Subscription
+from streamfw.errors import BrokerError
 from streamfw_rabbit.amqp.channel import Channel, RawDelivery
 from streamfw_rabbit.topology.declarations import Plan
 
@@ -26,6 +28,7 @@ __all__ = ["UnsettledDeliveries"]
 log = logging.getLogger("streamfw.rabbit")
 
 _GAP: Final = 0.05  # seconds that a gap may hold back acknowledgements
+_ANSWER: Final = 2.0  # seconds for the server to answer
 
 
 class UnsettledDeliveries:
@@ -248,6 +251,21 @@ class UnsettledDeliveries:
         for tag in given:
             self.channel.nack(tag, requeue=True)
         return len(given)
+
+    async def step_down(self) -> None:
+        """Return all messages before the channel closes, if the queue would otherwise keep a displaced consumer.
+
+        The server does not tell whether ours is displaced. If it is not, it would get these messages again, behind
+        those under way. So a second consumer displaces it first, gets them in order, and returns them with the channel.
+        """
+        if not self.open or not self.consumer.may_stay_behind:
+            return
+        with suppress(BrokerError, TimeoutError):  # the messages still return with the channel
+            async with asyncio.timeout(_ANSWER):
+                await self.consumer.displace()
+            last = self.last_tag()
+            for tag in self.tags.give_back(range(self.tags.oldest(), last + 1), last):
+                self.channel.nack(tag, requeue=True)
 
     def look(self, now: float, shrinks: bool) -> None:
         """Warn about late deliveries, and park them. `shrinks`: return those that have not begun. `now`: loop time."""

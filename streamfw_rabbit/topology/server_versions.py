@@ -15,6 +15,7 @@ from streamfw.errors import BrokerRefused
 __all__ = [
     "ACTIVE_BY_PRIORITY",
     "GUARDED_LOOKUPS",
+    "KEEPS_DISPLACED",
     "OLDEST",
     "QUEUE_ARGUMENTS",
     "QUORUM_PRIORITIES",
@@ -42,6 +43,10 @@ and other queues no longer have a timeout."""
 
 ACTIVE_BY_PRIORITY: Final[Version] = (4, 0)
 """The first version in which the single active consumer of a quorum queue is the one with the highest priority."""
+
+KEEPS_DISPLACED: Final[Version] = (4, 3)
+"""The first version in which a quorum queue keeps a displaced consumer whose channel has ended with unsettled messages
+(seen on 4.3.6). When that dead consumer becomes active, the queue stands still until it has another leader."""
 
 GUARDED_LOOKUPS: Final[Version] = (4, 2, 6)
 """The first version in which a passive declaration needs a permission."""

@@ -76,6 +76,24 @@ async def test_a_waiting_key_does_not_stop_a_queue_that_moves(rabbit, low, pause
     assert replicas.attempts == list(range(1, len(replicas.attempts) + 1))
 
 
+async def test_a_replica_that_stops_while_it_is_displaced_leaves_no_consumer_behind(rabbit):
+    """RabbitMQ 4.3 would keep that consumer, and activate it when the preferred replica stops."""
+    replicas = Replicas(rabbit, 2.0)
+    if await is_refused_as_too_old(rabbit, replicas.app(2)):
+        return
+    async with AsyncExitStack() as preferred:
+        async with replicas.app(1).running() as former:
+            await former.publish_many("orders", range(100), key="waits")
+            await eventually(lambda: replicas.attempts)
+            await preferred.enter_async_context(replicas.app(2).running())
+        replicas.is_broken = False
+        await eventually(lambda: len(replicas.handled) == 100)
+    async with replicas.app(1).running() as restarted:
+        await restarted.publish("orders", 100, key="waits")
+        await eventually(lambda: len(replicas.handled) == 101)
+    assert replicas.handled == [*((2, number) for number in range(100)), (1, 100)]
+
+
 async def test_health_fails_if_the_waiting_messages_cannot_go_back(rabbit, monkeypatch):
     monkeypatch.setattr(congestion, "_SPARED", 20)
     replicas = Replicas(rabbit, 2.0)
