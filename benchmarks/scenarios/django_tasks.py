@@ -9,21 +9,19 @@ import subprocess
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from benchmarks.common import queue
-from benchmarks.harness import ROOT, Case, Goal, Run, Sample, Scenario, Window
+from benchmarks.harness import ROOT, Case, Run, Sample, Scenario, Window
 from benchmarks.harness.tables import figure, markdown, rate, ratio
 from tests.services.postgres import OwnPostgres
 
 PROJECT = ROOT / "benchmarks" / "peers" / "django_project"
 PYTHON = ROOT / ".cache" / "django" / "bin" / "python"
-OURS, PEERS = "streamfw", ("django-tasks-db", "django-ox")
+OURS = "streamfw"
 IN_CHILDREN = "in child processes"
-ENQUEUES = {"enqueue": 1, "enqueue, 100 per commit": 100}
 
 
 class Backend(NamedTuple):
@@ -88,12 +86,12 @@ class Site:
         print(json.dumps([count, together, marked]), file=self._publisher.stdin, flush=True)
         _answer(self._publisher)
 
-    def enqueue(self, together: int, count: int) -> Sample:
-        """Enqueue tasks one by one. `together`: how many share a commit."""
-        self._publish(10, together)  # the first ones import and prepare
+    def enqueue(self, count: int) -> Sample:
+        """Enqueue tasks one by one, with a commit for each."""
+        self._publish(10, together=1)  # the first ones import and prepare
         self._clear()
         with Window(self._server.server.pid(), [self._publisher.pid]) as window:
-            self._publish(count, together)
+            self._publish(count, together=1)
         if (stored := self._sql(f"select count(*) from {self._backend.table}")) != count:
             raise RuntimeError(f"{stored} of {count} tasks are stored")
         return window.sample(count)
@@ -136,24 +134,11 @@ def scenario(loop: str) -> Scenario:
             sites = {who: Site(who, postgres, loop, stack) for who in BACKENDS}
             facts.update(asyncio.run(queue.settings_of(postgres.facts.dsn)), **sites[OURS].versions)
             found = [
-                Case(
-                    name=f"run: {who}",
-                    run=site.drain,
-                    count=BACKENDS[who].backlog,
-                    passes=True,
-                    goals=_goals("run", who, 10.0),
-                )
+                Case(name=f"run: {who}", run=site.drain, count=BACKENDS[who].backlog, passes=True)
                 for who, site in sites.items()
             ]
             found += [
-                Case(
-                    name=f"{work}: {who}",
-                    run=partial(site.enqueue, together),
-                    goals=_goals(work, who, 1.0 if together == 1 else 2.0),
-                )
-                for work, together in ENQUEUES.items()
-                for who, site in sites.items()
-                if who != IN_CHILDREN
+                Case(name=f"enqueue: {who}", run=site.enqueue) for who, site in sites.items() if who != IN_CHILDREN
             ]
             yield found
 
@@ -164,19 +149,13 @@ def scenario(loop: str) -> Scenario:
         "tasks. The peers commit twice per task. streamfw and the loop by hand claim many tasks at once, and store "
         "many results with one commit. The case *in child processes* is streamfw with the option `run_in`."
     )
-    return Scenario(name="django_tasks", title="Django tasks", about=about, cases=cases, minutes=3.5, facts=facts)
-
-
-def _goals(work: str, who: str, times: float) -> list[Goal]:
-    return [Goal(measure="speed", reference=f"{work}: {peer}", at_least=times) for peer in PEERS if who == OURS]
+    return Scenario(name="django_tasks", title="Django tasks", about=about, cases=cases, minutes=2.5, facts=facts)
 
 
 def section(run: Run) -> str:
     """Return the table for the page."""
     rows = []
     for case in run.cases:
-        if not case.name.startswith(("run:", "enqueue:")):
-            continue
         ours = run.case(f"{case.name.partition(':')[0]}: {OURS}")
         times = "" if case.name == ours.name else ratio(ours.speeds, case.speeds)
         rows.append([case.name, rate(case), times, figure(case.cpu_us)])

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import msgspec
 
-from benchmarks.common.drains import HAND, ONE, OURS, Backlog, pair
+from benchmarks.common.drains import HAND, OURS, Backlog, pair
 from benchmarks.common.source_loop import drain_source, open_source
 from benchmarks.common.tally import Tally, jobs
 from benchmarks.harness import Case, Headline, Scenario
@@ -24,7 +24,7 @@ def scenario(loop: str) -> Scenario:
 
     @contextmanager
     def cases() -> Iterator[Sequence[Case]]:
-        yield pair("drain", Memory(), ONE, loop, ROWS)
+        yield pair("drain", Memory(), 1, loop, ROWS)
 
     about = (
         "There is one worker, and no server. The loop by hand reads the memory broker's source directly, so the "

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import asyncmy
 
-from benchmarks.common.drains import EIGHT, HAND, ONE, OURS, Backlog, against, drain, grid, pair
+from benchmarks.common.drains import HAND, OURS, QUEUE_TABLE, WORKERS, Backlog, drain, pair
 from benchmarks.common.queue import LEASE, MAX_BODY
 from benchmarks.common.source_loop import CLAIM
 from benchmarks.common.tally import Tally
@@ -33,7 +33,7 @@ __all__ = ["HEADLINES", "scenario", "section"]
 STANDARD, OWN = "streamfw_message", ruststream.TABLE
 ROWS = 30_000
 HEADLINES = [
-    Headline("MySQL: backlog", f"{EIGHT}: {OURS}", f"{EIGHT}: {HAND}"),
+    Headline("MySQL: backlog", f"{QUEUE_TABLE}: {OURS}", f"{QUEUE_TABLE}: {HAND}"),
     Headline("MySQL: backlog in an own table", *(f"own table: {who}" for who in (OURS, HAND, ruststream.NAME))),
 ]
 _FILL: Final = {
@@ -51,7 +51,7 @@ from (select a.n * 1000 + b.n + 1 g from digits a, digits b
 def section(run: Run) -> str:
     """Return the comparison of the two forms."""
     locks = run.case(f"row locks: {OURS}")
-    leases = run.case(f"{EIGHT}: {OURS}")
+    leases = run.case(f"{QUEUE_TABLE}: {OURS}")
     return f"Row locks have {ratio(locks.speeds, leases.speeds)} times the speed of leases."
 
 
@@ -72,11 +72,11 @@ def scenario(loop: str) -> Scenario:
             )
             facts.update(mysql_version(database))
             table = partial(Table, database, server.process.pid)
-            locks, own = partial(table(STANDARD, "rowlock").by_the_service, EIGHT), table(OWN, "lease")
+            locks, own = partial(table(STANDARD, "rowlock").by_the_service, WORKERS), table(OWN, "lease")
             yield [
-                *grid(table(STANDARD, "lease"), loop, ROWS, sources=[ONE]),
-                drain(f"row locks: {OURS}", locks, loop, ROWS, against(f"{EIGHT}: {OURS}")),
-                *pair("own table", own, ONE, loop, ROWS),
+                *pair(QUEUE_TABLE, table(STANDARD, "lease"), WORKERS, loop, ROWS),
+                drain(f"row locks: {OURS}", locks, loop, ROWS),
+                *pair("own table", own, 1, loop, ROWS),
                 drain(f"own table: {ruststream.NAME}", own.by_the_peer, loop, ruststream.ROWS),
             ]
 
@@ -84,7 +84,7 @@ def scenario(loop: str) -> Scenario:
         f"This is the same work as on Postgres, with {ROWS:,} messages, and without TLS. The cases with an own table "
         "have one worker."
     )
-    return Scenario(name="mysql", title="MySQL", about=about, cases=cases, minutes=3.5, facts=facts)
+    return Scenario(name="mysql", title="MySQL", about=about, cases=cases, minutes=1.5, facts=facts)
 
 
 class Table(Backlog):
@@ -107,7 +107,7 @@ class Table(Backlog):
 
     async def by_the_peer(self, rows: int) -> Sample:
         await self.fill(ruststream.WARM + rows)
-        return ruststream.drain(f"{self.database.url}?ssl-mode=disabled", "lease", ONE.workers, rows, server=self.pid)
+        return ruststream.drain(f"{self.database.url}?ssl-mode=disabled", "lease", 1, rows, server=self.pid)
 
     async def loop(self, tally: Tally) -> None:
         login = {name: getattr(self.database, name) for name in ("host", "port", "user", "password", "database")}

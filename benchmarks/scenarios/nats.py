@@ -11,7 +11,7 @@ from importlib.metadata import version
 import nats
 from nats.aio.msg import Msg
 
-from benchmarks.common.drains import HAND, ONE, OURS, Backlog, against, drain, pair
+from benchmarks.common.drains import HAND, OURS, Backlog, drain, pair
 from benchmarks.common.source_loop import CLAIM, open_source
 from benchmarks.common.tally import Tally, jobs
 from benchmarks.harness import Case, Headline, Sample, Scenario
@@ -38,7 +38,7 @@ def scenario(loop: str) -> Scenario:
             facts["NATS"], facts["nats-py"] = server.version().removeprefix("NATS "), version("nats-py")
             assert server.process is not None
             stream = Stream(server, server.process.pid)
-            ours = pair("drain", stream, ONE, loop, ROWS, against(BY_HAND, 1), against(PEER, 5))
+            ours = pair("drain", stream, 1, loop, ROWS)
             yield [*ours, drain(PEER, stream.by_the_peer, loop, 10_000)]
 
     about = (

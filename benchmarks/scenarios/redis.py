@@ -11,7 +11,7 @@ from typing import Any
 
 import redis.asyncio
 
-from benchmarks.common.drains import HAND, ONE, OURS, Backlog, drain, pair
+from benchmarks.common.drains import HAND, OURS, Backlog, drain, pair
 from benchmarks.common.source_loop import CLAIM
 from benchmarks.common.tally import Tally, jobs
 from benchmarks.harness import Case, Headline, Sample, Scenario
@@ -40,7 +40,7 @@ def scenario(loop: str) -> Scenario:
             facts["Redis"] = client.info()["redis_version"]
             assert server.process is not None
             stream = Stream(server, server.process.pid)
-            yield [*pair("drain", stream, ONE, loop, ROWS), drain("drain: FastStream", stream.by_the_peer, loop, 4000)]
+            yield [*pair("drain", stream, 1, loop, ROWS), drain("drain: FastStream", stream.by_the_peer, loop, 4000)]
 
     about = (
         f"One worker empties a stream of {ROWS:,} messages on a server without persistence. By hand: redis-py, which "

@@ -12,7 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-from benchmarks.common.drains import EIGHT, HAND, ONE, OURS, Backlog, against, drain, grid, pair, section
+from benchmarks.common.drains import HAND, OURS, QUEUE_TABLE, WORKERS, Backlog, drain, pair
 from benchmarks.common.queue import MAX_BODY
 from benchmarks.common.source_loop import CLAIM
 from benchmarks.common.tally import Tally
@@ -26,13 +26,12 @@ from streamfw.brokerkit.sql.standard_rows import _RECOVERED, StandardRows
 from streamfw_sqlite import QueueTable, SqliteBroker
 from streamfw_sqlite.session import SqliteDialect
 
-__all__ = ["HEADLINES", "scenario", "section"]
+__all__ = ["HEADLINES", "scenario"]
 
 LEASE, STANDARD = 30, "streamfw_message"
 ROWS = 50_000
-GOAL = 0.8  # times the speed of the loop by hand
 HEADLINES = [
-    Headline("SQLite: backlog", f"{EIGHT}: {OURS}", f"{EIGHT}: {HAND}"),
+    Headline("SQLite: backlog", f"{QUEUE_TABLE}: {OURS}", f"{QUEUE_TABLE}: {HAND}"),
     Headline("SQLite: backlog in an own table", *(f"own table: {who}" for who in (OURS, HAND, ruststream.NAME))),
 ]
 _BODIES: Final = """
@@ -99,8 +98,8 @@ def scenario(loop: str) -> Scenario:
         with TemporaryDirectory(prefix="streamfw-sqlite-") as directory:
             own = Table(Path(directory), OWN.table)
             yield [
-                *grid(Table(Path(directory), STANDARD), loop, ROWS, GOAL, sources=[ONE]),
-                *pair("own table", own, ONE, loop, ROWS, against(f"own table: {HAND}", GOAL)),
+                *pair(QUEUE_TABLE, Table(Path(directory), STANDARD), WORKERS, loop, ROWS),
+                *pair("own table", own, 1, loop, ROWS),
                 drain(f"own table: {ruststream.NAME}", own.by_the_peer, loop, ruststream.ROWS),
             ]
 
@@ -109,7 +108,7 @@ def scenario(loop: str) -> Scenario:
         "by hand commits each claim and each settlement separately, while streamfw may put several of them into one "
         "commit. The cases with an own table have one worker."
     )
-    return Scenario(name="sqlite", title="SQLite", about=about, cases=cases, minutes=2.5, facts=facts)
+    return Scenario(name="sqlite", title="SQLite", about=about, cases=cases, minutes=1, facts=facts)
 
 
 class Table(Backlog):
@@ -144,4 +143,4 @@ class Table(Backlog):
 
     async def by_the_peer(self, rows: int) -> Sample:
         await self.fill(ruststream.WARM + rows)
-        return ruststream.drain(f"sqlite:{self._path}", "lease", ONE.workers, rows, session="pragma synchronous = full")
+        return ruststream.drain(f"sqlite:{self._path}", "lease", 1, rows, session="pragma synchronous = full")

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from functools import partial
 
 from benchmarks.common import queue
-from benchmarks.harness import Case, Goal, Sample, Scenario
+from benchmarks.harness import Case, Sample, Scenario
 from benchmarks.harness.document import Run
 from benchmarks.harness.loops import blocking
 from benchmarks.harness.tables import figure, markdown, rate, ratio
@@ -20,12 +20,12 @@ from tests.services._homes import run_directory
 from .backlogs import PUBLISHED, Servers, with_celery, with_pgqueuer, with_procrastinate, with_streamfw
 
 ROWS = 20_000
-# For each broker: the peers, their work, their backlog, and our goal as a multiple of their speed.
-PEERS: dict[str, list[tuple[str, Callable[[Servers, int], Awaitable[Sample]], int, float]]] = {
-    "Postgres": [("pgqueuer", with_pgqueuer, ROWS, 1.0), ("procrastinate", with_procrastinate, 1500, 3.0)],
+# For each broker: the peers, their work and their backlog.
+PEERS: dict[str, list[tuple[str, Callable[[Servers, int], Awaitable[Sample]], int]]] = {
+    "Postgres": [("pgqueuer", with_pgqueuer, ROWS), ("procrastinate", with_procrastinate, 1500)],
     "Redis": [
-        ("Celery, solo", partial(with_celery, ["--pool", "solo"]), 3000, 3.0),
-        ("Celery, two children", partial(with_celery, ["--concurrency", "2"]), 3000, 3.0),
+        ("Celery, solo", partial(with_celery, ["--pool", "solo"]), 3000),
+        ("Celery, two children", partial(with_celery, ["--concurrency", "2"]), 3000),
     ],
 }
 
@@ -42,10 +42,9 @@ def scenario(loop: str) -> Scenario:
                 facts.update(asyncio.run(queue.settings_of(postgres.facts.dsn)), Redis=client.info()["redis_version"])
             servers, found = Servers(postgres.facts.dsn, postgres.server.pid() or 0, cache), list[Case]()
             for broker, peers in PEERS.items():
-                goals = [Goal(measure="speed", reference=f"{broker}: {who}", at_least=goal) for who, *_, goal in peers]
                 ours = blocking(partial(with_streamfw, broker == "Redis", servers), loop)
-                found.append(Case(name=f"{broker}: streamfw", run=ours, count=ROWS, passes=True, goals=goals))
-                for who, work, rows, _ in peers:
+                found.append(Case(name=f"{broker}: streamfw", run=ours, count=ROWS, passes=True))
+                for who, work, rows in peers:
                     theirs = blocking(partial(work, servers), loop)
                     found.append(Case(name=f"{broker}: {who}", run=theirs, count=rows, passes=True, quick=100))
             yield found

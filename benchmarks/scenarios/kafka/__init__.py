@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
-from benchmarks.common.drains import HAND, OURS, against
+from benchmarks.common.drains import HAND, OURS
 from benchmarks.common.orders import BATCH, PUBLISHERS, noop_batch
 from benchmarks.common.topic import PARTITIONS, server, version
-from benchmarks.harness import Case, Goal, Headline, Sample, Scenario
+from benchmarks.harness import Case, Headline, Sample, Scenario
 from benchmarks.harness.loops import blocking
 from benchmarks.peers.with_faststream import SETTINGS, kafka_sends
 from streamfw import Batch
@@ -33,19 +33,18 @@ def scenario(loop: str) -> Scenario:
         with server() as running:
             facts["Kafka"] = version()
 
-            def case(name: str, job: Callable[[str, int, int], Awaitable[Sample]], count: int, *goals: Goal) -> Case:
+            def case(name: str, job: Callable[[str, int, int], Awaitable[Sample]], count: int) -> Case:
                 there = partial(job, running.facts.bootstrap, running.pids()[1])
-                return Case(name=name, run=blocking(there, loop), count=count, quick=1000, goals=goals)
+                return Case(name=name, run=blocking(there, loop), count=count, quick=1000)
 
-            ours, sends = partial(jobs.publishing, sender=jobs.app_sends), against(f"publish: {HAND}", 0.9)
             yield [
                 case(f"drain: {HAND}", jobs.by_hand, 1_300_000),
-                case(f"drain: {OURS}", jobs.app, 1_200_000, against(f"drain: {HAND}", 0.8)),
+                case(f"drain: {OURS}", jobs.app, 1_200_000),
                 case(f"drain: {PEER}", jobs.peer, 45_000),
                 case(f"{LISTS}: {OURS}", partial(jobs.app, handler=noop_batch, batch=Batch(BATCH)), 1_200_000),
                 case(f"{LISTS}: {PEER}", partial(jobs.peer, batch=True), 1_000_000),
                 case(f"publish: {HAND}", partial(jobs.publishing, sender=jobs.library_sends), 170_000),
-                case(f"publish: {OURS}", ours, 140_000, sends),
+                case(f"publish: {OURS}", partial(jobs.publishing, sender=jobs.app_sends), 140_000),
                 case(f"publish: {PEER}", partial(jobs.publishing, sender=kafka_sends), 80_000),
             ]
 

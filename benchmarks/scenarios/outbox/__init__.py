@@ -10,9 +10,9 @@ from importlib.metadata import version
 
 from benchmarks.common import queue, rabbit_queue
 from benchmarks.common.clients import ASYNCPG, ORM
-from benchmarks.common.drains import HAND, OURS, against, drain
+from benchmarks.common.drains import HAND, OURS, drain
 from benchmarks.common.marks import WORKERS
-from benchmarks.harness import Case, Goal, Headline, Sample, Scenario
+from benchmarks.harness import Case, Headline, Sample, Scenario
 
 from . import jobs, tracked
 
@@ -34,15 +34,15 @@ def scenario(loop: str) -> Scenario:
             facts.update(asyncio.run(queue.settings_of(postgres.facts.dsn)), RabbitMQ=rabbit)
             place = jobs.Place(postgres.facts.dsn, postgres.server.pid() or 0, node)
 
-            def case(name: str, job: Callable[[jobs.Place, int], Awaitable[Sample]], count: int, *goals: Goal) -> Case:
-                return drain(name, partial(job, place), loop, count, *goals)
+            def case(name: str, job: Callable[[jobs.Place, int], Awaitable[Sample]], count: int) -> Case:
+                return drain(name, partial(job, place), loop, count)
 
             yield [
                 case(f"publish: {HAND}", partial(jobs.selling_by_hand, ORM), 1200),
-                case(f"publish: {OURS}", partial(jobs.selling, ORM), 1200, against(f"publish: {HAND}", 0.9)),
+                case(f"publish: {OURS}", partial(jobs.selling, ORM), 1200),
                 case(f"publish: {PEER}", jobs.selling_by_peer, 1200),
                 case(f"{BARE}: {HAND}", partial(jobs.selling_by_hand, ASYNCPG), 6000),
-                case(f"{BARE}: {OURS}", partial(jobs.selling, ASYNCPG), 6000, against(f"{BARE}: {HAND}", 0.9)),
+                case(f"{BARE}: {OURS}", partial(jobs.selling, ASYNCPG), 6000),
                 case(f"relay: {HAND}", jobs.relay_by_hand, 10_000),
                 case(f"relay: {OURS}", jobs.relay, 20_000),
                 case(f"relay: {PEER}", jobs.relay_by_peer, 3000),

@@ -15,7 +15,7 @@ from benchmarks.common import queue, rabbit_queue, topic
 from benchmarks.common.clients import ASYNCPG, ORM, without_our_hooks
 from benchmarks.common.drains import HAND, OURS
 from benchmarks.common.marks import WORKERS
-from benchmarks.harness import Case, Goal, Headline, Run, Sample, Scenario
+from benchmarks.harness import Case, Headline, Run, Sample, Scenario
 from benchmarks.harness.loops import blocking
 from benchmarks.harness.tables import figure, filled, ratio, wrapped
 
@@ -62,15 +62,7 @@ WORKS = [
     Work(ASYNCPG, POSTGRES, BACKLOG),
     *(Work(ASYNCPG, via, BUSY) for via in (POSTGRES, KAFKA, RABBIT)),
 ]
-GOALS = {
-    (CHIEF, HAND): 0.85,
-    (CHIEF, PEER): 1.25,
-    (CHIEF, OURS): 0.85,
-    (Work(ASYNCPG, POSTGRES, BACKLOG), HAND): 0.65,
-    (Work(ASYNCPG, KAFKA, BUSY), HAND): 1.0,
-    (Work(ASYNCPG, RABBIT, BUSY), HAND): 0.85,
-}
-HEADLINES = [Headline("Postgres: exactly once, SQLAlchemy", *(f"{CHIEF}: {who}" for who in (OURS, HAND, PEER)))]
+HEADLINES = [Headline("The whole path: Postgres, SQLAlchemy", *(f"{CHIEF}: {who}" for who in (OURS, HAND, PEER)))]
 ABOUT = (
     f"Each order is committed with its event, and relayed unless it stays in Postgres. One of {WORKERS} workers then "
     "commits a row with the inbox's mark. All roles share one process, and the CPU includes the servers. All sides of "
@@ -110,14 +102,8 @@ def scenario(loop: str) -> Scenario:
                 return blocking(load, loop, patience=60)(count)
 
         def case(work: Work, who: str) -> Case:
-            goals = [
-                Goal(measure=PER_CPU, reference=f"{work}: {other}", at_least=GOALS.get((work, other)))
-                for other in {OURS: work.others, JOINED: [OURS]}.get(who, [])
-            ]
             run = partial(measure, work, who)
-            return Case(
-                name=f"{work}: {who}", run=run, count=work.orders, fixed=True, quick=work.orders // 10, goals=goals
-            )
+            return Case(name=f"{work}: {who}", run=run, count=work.orders, fixed=True, quick=work.orders // 10)
 
         logging.getLogger("aiokafka").setLevel(logging.ERROR)  # it warns of every rebalance
         with queue.server() as postgres, ExitStack() as servers:

@@ -80,7 +80,7 @@ class Replying(OwnTable):
         return await super().left() + abs(self._rows - await self._count("reply"))
 
     def app(self, tally: Tally) -> App:
-        @subscriber(self.source, workers=tally.shape.workers, publishes=Publisher[Job](REPLIES))
+        @subscriber(self.source, workers=tally.workers, publishes=Publisher[Job](REPLIES))
         async def answer(job: Job) -> Job:
             await tally.one(job)
             return job
@@ -94,7 +94,7 @@ class Replying(OwnTable):
             await connection.execute("insert into reply (payload) values ($1)", msgspec.json.encode(job))
             free.append(connection)
 
-        free = [await asyncpg.connect(self.dsn) for _ in range(tally.shape.workers)]
+        free = [await asyncpg.connect(self.dsn) for _ in range(tally.workers)]
         count, tally.one = tally.one, answer
         try:
             await super().loop(tally)

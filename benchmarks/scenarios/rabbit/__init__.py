@@ -6,10 +6,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
-from benchmarks.common.drains import HAND, OURS, against, drain
+from benchmarks.common.drains import HAND, OURS, drain
 from benchmarks.common.orders import PUBLISHERS
 from benchmarks.common.rabbit_queue import PREFETCH, server
-from benchmarks.common.source_loop import SOURCE
 from benchmarks.harness import Case, Headline, Scenario
 
 from .jobs import GROUP, READERS, SENDERS, publishing, reading
@@ -34,9 +33,8 @@ def scenario(loop: str) -> Scenario:
             facts["RabbitMQ"] = version
             found = []
             for who, reader in READERS.items():
-                goals = [against(f"drain: {other}") for other in (HAND, SOURCE) if who == OURS]
                 rows = _DRAINED.get(who, ROWS)
-                found.append(drain(f"drain: {who}", partial(reading, node, pid, reader), loop, rows, *goals))
+                found.append(drain(f"drain: {who}", partial(reading, node, pid, reader), loop, rows))
             for who, sender in SENDERS.items():
                 found.append(drain(f"publish: {who}", partial(publishing, node, pid, sender), loop, _PUBLISHED[who]))
             yield found

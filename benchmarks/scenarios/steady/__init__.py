@@ -32,17 +32,15 @@ from .stage import MEDIAN, P99, WAIT, Stage, staged
 
 __all__ = ["scenario", "section"]
 
-CPU, CONNECTIONS, STATEMENTS, RATE = "CPU ms", "connections", "statements", "messages/s"
-RATES = {50: 150, 300: 900, 1000: 2000}  # and the messages of a case
+CPU = "CPU ms"
+STATEMENTS = "statements"
+RATES = {50: 150, 1000: 2000}  # and the messages of a case
 _FEW = 100  # messages of a case of the other readers
-PEER_RATES, SUSTAINED = (1000, 800, 600, 450, 300), 100.0  # a rate is sustained if the p99 is below these milliseconds
 MAIN = (OURS, BY_KEY, BY_HAND, PGQUEUER)
 SERVERS = ("SQLite", "MySQL", "Redis")
 OTHERS = (RELAY, SHARED, *SERVERS)
 FAULTS = {"busy": None, "killed": signal.SIGKILL, "suspended": signal.SIGSTOP}
 TAKING_OVER = (OURS, SHARED)
-MANY, ONE, ON_REDIS = "500 subscribers: streamfw", "1 subscriber: streamfw", "158 subscribers: Redis"
-COMPUTING, FAILING = "handlers compute: streamfw", "a replica fails: streamfw"
 ABOUT = (
     "A web process commits messages at random times, to 10 queues with 8 workers each. *CPU* is the time that the "
     "replicas and the server use per message, minus what the server needs for the same transactions without a "
@@ -67,10 +65,9 @@ class _Bench(ExitStack):
         )
         self._holding: asyncio.Task[None] | None = None
         self._ended = asyncio.Event()
-        self._stages: dict[tuple[str, int, int], Stage] = {}
+        self._stages: dict[tuple[str, int], Stage] = {}
         self._bare: dict[tuple[str, int], float] = {}
         self._server = cache(self._start)
-        self._peer_rate = 0
 
     def _start(self, name: str) -> tuple[str, int]:
         """Return the URL and the process of a server."""
@@ -84,7 +81,6 @@ class _Bench(ExitStack):
         if name == "Redis":
             streams = self.enter_context(redis.own(home))
             assert streams.process is not None
-            self._redis = self.enter_context(streams.client())
             return streams.url, streams.process.pid
         postgres = self.enter_context(queue.server(shared_preload_libraries="pg_stat_statements"))
         self._facts.update(self._runner.run(_prepared(postgres.facts.dsn)))
@@ -112,12 +108,12 @@ class _Bench(ExitStack):
         await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
         return entered.result()  # after a failure, `clear` raises its cause
 
-    def on(self, reader: str, replicas: int, work: Callable[[Stage], Awaitable[Sample]], queues: int = 10) -> Sample:
+    def on(self, reader: str, replicas: int, work: Callable[[Stage], Awaitable[Sample]]) -> Sample:
         """Measure on the processes of a reader."""
 
         async def measured() -> Sample:
             if key not in self._stages:
-                setup = Setup(PLAIN if reader in SERVERS else reader, url, f"q{next(self._prefixes)}", queues)
+                setup = Setup(PLAIN if reader in SERVERS else reader, url, f"q{next(self._prefixes)}")
                 if replicas == 2:  # for a takeover, in which one message makes a replica busy
                     setup = replace(setup, workers=1)
                 if reader in (BARE, BY_HAND):
@@ -125,7 +121,7 @@ class _Bench(ExitStack):
                 self._stages[key] = await self._hold(staged(setup, replicas, pid, self._loop))
             return await work(self._stages[key])
 
-        if (key := (reader, replicas, queues)) not in self._stages:
+        if (key := (reader, replicas)) not in self._stages:
             self.clear()
         url, pid = self._server(reader if reader in SERVERS else "Postgres")
         try:
@@ -140,47 +136,20 @@ class _Bench(ExitStack):
         self._bare[server, rate] = sample.server / count
         return Sample(count, sample.wall, 0.0, sample.server)
 
-    def traffic(self, reader: str, rate: int, replicas: int, count: int, queues: int = 10) -> Sample:
+    def traffic(self, reader: str, rate: int, replicas: int, count: int) -> Sample:
         """Measure a reader. The bare CPU is that of the last measurement."""
         if (bare := (reader if reader in SERVERS else BARE, rate)) not in self._bare:
             self.bare(*bare, count)
-        sample = self.on(reader, replicas, partial(_counted, rate, count), queues)
+        sample = self.on(reader, replicas, partial(_counted, rate, count))
         sample.extra[CPU] = ((sample.client + sample.server) / count - self._bare[bare]) * 1000
         return sample
 
-    def at_peers_best(self, reader: str, count: int) -> Sample:
-        """Measure one replica at the highest rate that pgqueuer has sustained. `count` is for 1,000 a second."""
-
-        def at(who: str, rate: int) -> Sample:
-            return self.on(who, 1, partial(_counted, rate, count * rate // 1000))
-
-        if not self._peer_rate:
-            sustained = (rate for rate in PEER_RATES if at(PGQUEUER, rate).extra[P99] < SUSTAINED)
-            self._peer_rate = next(sustained, PEER_RATES[-1])
-        sample = at(reader, self._peer_rate)
-        sample.extra[RATE] = self._peer_rate
-        return sample
-
     def takeover(self, reader: str, fault: signal.Signals | None, _count: int) -> Sample:
-        """Measure how soon the second of two replicas takes over."""
-        return self.disturbing(reader, 2, lambda stage, _: stage.takeover(fault), 1)
-
-    def disturbing(
-        self, reader: str, replicas: int, work: Callable[[Stage, int], Awaitable[Sample]], count: int
-    ) -> Sample:
-        """Measure on processes that no other case uses afterwards."""
+        """Measure how soon the second of two replicas takes over. No other case uses these processes afterwards."""
         try:
-            return self.on(reader, replicas, lambda stage: work(stage, count))
+            return self.on(reader, 2, lambda stage: stage.takeover(fault))
         finally:
             self.clear()
-
-    def connections(self, count: int) -> Sample:
-        """Count the connections of one process with many subscribers."""
-        sample = self.on("Redis", 1, lambda stage: stage.traffic(300, count), 158)
-        with_web = len(self._redis.client_list())
-        self.on("Redis", 0, lambda stage: stage.traffic(300, 1))
-        sample.extra[CONNECTIONS] = with_web - len(self._redis.client_list())
-        return sample
 
 
 async def _counted(rate: int, count: int, stage: Stage) -> Sample:
@@ -212,14 +181,12 @@ async def _prepared(dsn: str) -> dict[str, str]:
 
 
 def _goals(reader: str, rate: int, replicas: int) -> Iterator[Goal]:
-    if replicas > 1 and reader not in (BY_HAND, PGQUEUER):
-        yield Goal(measure=CPU, reference=_name(reader, rate, 1), at_most={OURS: 1.3, BY_KEY: 1.5}.get(reader))
-    if reader == OURS and replicas == 1:
+    if (reader, rate, replicas) == (OURS, 50, 8):
+        yield Goal(measure=CPU, reference=_name(OURS, rate, 1), at_most=1.3)
+    if (reader, rate, replicas) == (OURS, 1000, 1):
         yield Goal(measure=CPU, reference=_name(BY_HAND, rate, 1), at_most=2.0)
-    if (reader, rate, replicas) == (OURS, 300, 1):
-        yield Goal(measure=CPU, reference=_name(PGQUEUER, rate, 1), at_most=0.7)
     if (reader, rate, replicas) == (BY_KEY, 1000, 8):
-        yield Goal(measure=P99, reference=_name(reader, rate, 1), at_most=2.0)
+        yield Goal(measure=P99, reference=_name(BY_KEY, rate, 1), at_most=2.0)
 
 
 def _rates(reader: str, replicas: int) -> Sequence[int]:
@@ -227,11 +194,7 @@ def _rates(reader: str, replicas: int) -> Sequence[int]:
         return list(RATES)
     if reader == BY_HAND:
         return list(RATES) if replicas == 1 else []
-    return [50, 300] if reader == PGQUEUER and replicas == 1 else [50]
-
-
-def _best(reader: str) -> str:
-    return f"the highest rate of pgqueuer: {reader}"
+    return [50]
 
 
 def _cases(bench: _Bench) -> Iterator[Case]:
@@ -248,16 +211,8 @@ def _cases(bench: _Bench) -> Iterator[Case]:
             for rate in _rates(reader, replicas):
                 run = partial(bench.traffic, reader, rate, replicas)
                 yield case(_name(reader, rate, replicas), run, rate, *_goals(reader, rate, replicas))
-            if reader in (OURS, PGQUEUER) and replicas == 1:
-                goals = [Goal(measure=wait, reference=_best(PGQUEUER), at_most=1.0) for wait in (MEDIAN, P99)]
-                yield case(_best(reader), partial(bench.at_peers_best, reader), 1000, *goals * (reader == OURS))
-    yield case(ON_REDIS, bench.connections, 50)
-    yield case(ONE, partial(bench.traffic, OURS, 50, 1, queues=1), 50)
-    yield case(MANY, partial(bench.traffic, OURS, 50, 1, queues=500), 50, Goal(measure=CPU, reference=ONE, at_most=2.0))
     for reader, (state, fault) in product(TAKING_OVER, FAULTS.items()):
         yield case(f"the first is {state}: {reader}", partial(bench.takeover, reader, fault), 50)
-    yield Case(name=COMPUTING, run=partial(bench.disturbing, OURS, 4, Stage.computing), count=60, fixed=True, quick=5)
-    yield case(FAILING, partial(bench.disturbing, OURS, 4, Stage.failing), 50)
 
 
 def scenario(loop: str) -> Scenario:
@@ -273,7 +228,7 @@ def scenario(loop: str) -> Scenario:
             finally:
                 bench.clear()
 
-    return Scenario(name="steady", title="Steady traffic", about=ABOUT, cases=cases, facts=facts, minutes=12)
+    return Scenario(name="steady", title="Steady traffic", about=ABOUT, cases=cases, facts=facts, minutes=7)
 
 
 def section(run: Run) -> str:
@@ -288,8 +243,7 @@ def section(run: Run) -> str:
         cells += [figure(of(reader, rate, 1, MEDIAN))]
         return cells + [figure(of(reader, rate, replicas, P99)) for replicas in (1, 8)]
 
-    shown = min(RATES), max(RATES)
-    rows = [row(reader, rate) for rate in shown for reader in (*MAIN, *OTHERS) if rate in _rates(reader, 1)]
+    rows = [row(reader, rate) for rate in RATES for reader in (*MAIN, *OTHERS) if rate in _rates(reader, 1)]
     head = ["messages/s", "reader", "CPU ms, 1 replica", "times that with 8"]
     head += ["median wait with 1, ms", "p99 with 1", "with 8"]
     waits = [

@@ -14,16 +14,16 @@ import asyncpg
 import msgspec
 
 from benchmarks.scenarios.transports.children import Answers
-from streamfw import App, Backoff, Shared, subscriber
+from streamfw import App, Shared, subscriber
 from streamfw.outbox import Outbox
 from streamfw_postgres import Log
 
 BARE, BY_HAND, PGQUEUER, OURS, BY_KEY = "no reader", "by hand", "pgqueuer", "streamfw", "streamfw, by key"
 RELAY, SHARED, PLAIN = "outbox relay", "shared reader", "streamfw, plain publish"
+QUEUES = 10
 TABLE = """create table by_hand (id bigserial primary key, lease_until timestamptz not null default '-infinity',
   queue text not null, body bytea not null) with (fillfactor = 50)"""
 UNCOUNTED = {"pg_stat_statements.track": "none"}  # for all sessions but those of the readers
-_LATER = Backoff(first=3600, max=3600)
 _INSERT = "insert into by_hand (queue, body) values ($1, $2)"
 _NOTIFYING = f"with stored as ({_INSERT}) select pg_notify('by_hand', '')"
 _CLAIM = """update by_hand set lease_until = now() + interval '30 s' where id = any(array(
@@ -32,11 +32,10 @@ _DELETE = "delete from by_hand where id = any((select $1::bigint[])::bigint[])"
 
 
 class Event(msgspec.Struct):
-    """`pause`: the seconds that its handler waits. `work`: those that it computes, in the event loop."""
+    """`pause`: the seconds that its handler waits."""
 
     sent: float
     pause: float = 0.0
-    work: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -46,12 +45,11 @@ class Setup:
     reader: str
     url: str
     prefix: str
-    queues: int = 10
     workers: int = 8
 
     @property
     def names(self) -> list[str]:
-        return [f"{self.prefix}-{number}" for number in range(self.queues)]
+        return [f"{self.prefix}-{number}" for number in range(QUEUES)]
 
     def app(self, *subscribers: Any) -> App:
         if self.reader != RELAY:
@@ -67,19 +65,12 @@ Send = Callable[[str, str, Event], Awaitable[object]]
 
 @asynccontextmanager
 async def replica(setup: Setup) -> AsyncIterator[Answers]:
-    """Handle messages. ``waits`` returns the seconds that each has waited since the last question. After ``fail``,
-    every handler fails, and its retry comes after the run."""
-    logging.getLogger("streamfw").setLevel(logging.CRITICAL)  # failures and a Redis without persistence are meant
+    """Handle messages. ``waits`` returns the seconds that each has waited since the last question."""
+    logging.getLogger("streamfw").setLevel(logging.CRITICAL)  # a Redis without persistence is meant
     waits: list[float] = []
-    failing = asyncio.Event()
 
     async def handle(event: Event) -> None:
         waits.append(time.monotonic() - event.sent)
-        if failing.is_set():
-            raise OSError("No space left on device")
-        done_at = time.monotonic() + event.work
-        while time.monotonic() < done_at:
-            pass
         if event.pause:
             await asyncio.sleep(event.pause)
 
@@ -88,7 +79,7 @@ async def replica(setup: Setup) -> AsyncIterator[Answers]:
         return some
 
     async with {BY_HAND: _by_hand, PGQUEUER: _pgqueuer}.get(setup.reader, _ours)(setup, handle):
-        yield {"waits": taken, "cpu": time.process_time, "fail": failing.set}
+        yield {"waits": taken, "cpu": time.process_time}
 
 
 def _ours(setup: Setup, handler: Handler) -> AbstractAsyncContextManager[object]:
@@ -98,7 +89,7 @@ def _ours(setup: Setup, handler: Handler) -> AbstractAsyncContextManager[object]
 
         source = Shared(Log(name)) if setup.reader == SHARED else name
         order: Literal["key"] | None = "key" if setup.reader in (BY_KEY, SHARED) else None
-        return subscriber(source, group="steady", ordered_by=order, workers=setup.workers, backoff=_LATER)(handle)
+        return subscriber(source, group="steady", ordered_by=order, workers=setup.workers)(handle)
 
     return setup.app(*map(on, setup.names)).running()
 

@@ -18,8 +18,7 @@ from benchmarks.scenarios.transports.children import Child, started
 
 from .roles import BY_KEY, PGQUEUER, PLAIN, RELAY, SHARED, Event, Send, Setup, replica, web
 
-MEDIAN, P99, WAIT, SHARE = "median ms", "p99 ms", "wait ms", "per cent"
-WORK, TOO_LATE = 0.25, 0.2  # seconds that a handler computes, and that a message may wait then
+MEDIAN, P99, WAIT = "median ms", "p99 ms", "wait ms"
 _PATIENCE = 30.0  # seconds until all messages must be handled
 
 
@@ -42,35 +41,18 @@ class Stage:
         figures = {MEDIAN: median(waits) * 1000, P99: waits[len(waits) * 99 // 100] * 1000}
         return Sample(count, time.monotonic() - began, client, server, figures)
 
-    async def computing(self, count: int) -> Sample:
-        """Measure the share of the messages that wait too long, if five handlers a second compute."""
-        began = time.monotonic()
-        await self._send_many(5, count, WORK, evenly=True)
-        late = sum(wait > TOO_LATE for wait in await self._waits(count))
-        return Sample(count, time.monotonic() - began, 0.0, 0.0, {SHARE: 100 * late / count})
-
-    async def failing(self, count: int) -> Sample:
-        """Measure the share of the messages that the first replica gets, from when it fails them all."""
-        first, began = await self._first(), time.monotonic()
-        await first.ask("fail")
-        await self._send_many(50, count)
-        await asyncio.sleep(0.1)
-        failed = len(await first.ask("waits"))
-        await self._waits(count - failed)
-        return Sample(count, time.monotonic() - began, 0.0, 0.0, {SHARE: 100 * failed / count})
-
-    async def _send_many(self, rate: int, count: int, work: float = 0.0, evenly: bool = False) -> None:
+    async def _send_many(self, rate: int, count: int) -> None:
         chance, names, loop = random.Random(rate), self.setup.names, asyncio.get_running_loop()
         due = loop.time()
         async with asyncio.TaskGroup() as sending:
             for _ in range(count):
-                due += 1 / rate if evenly else chance.expovariate(rate)
+                due += chance.expovariate(rate)
                 await asyncio.sleep(due - loop.time())
                 key = f"customer-{chance.randrange(1000)}"
-                sending.create_task(self._send(chance.choice(names), key, work=work))
+                sending.create_task(self._send(chance.choice(names), key))
 
-    async def _send(self, name: str, key: str, pause: float = 0.0, work: float = 0.0) -> None:
-        await self.send(name, key, Event(time.monotonic(), pause, work))
+    async def _send(self, name: str, key: str, pause: float = 0.0) -> None:
+        await self.send(name, key, Event(time.monotonic(), pause))
 
     async def _first(self, pause: float = 0.0) -> Child:
         """Send a message, and return the replica that begins it."""

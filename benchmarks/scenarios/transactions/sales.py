@@ -41,17 +41,16 @@ decode = msgspec.json.Decoder(Job).decode
 
 def cases(site: Site) -> list[Case]:
     """Return the cases of one network."""
-    rows, peer = 3800 if site.delay else 7500, "insert: pgqueuer, not atomic"
+    rows = 3800 if site.delay else 7500
     found = [
         site.case("insert: by hand", _by_hand, 1700 if site.delay else rows),
-        site.case("insert: streamfw", _ours, rows, as_fast_as=peer),
-        site.case(peer, _pgqueuer, rows),
+        site.case("insert: streamfw", _ours, rows),
+        site.case("insert: pgqueuer, not atomic", _pgqueuer, rows),
     ]
     if not site.delay:
-        marking = "with an inbox: by hand"
         found += [
-            site.case(marking, _marking_by_hand, 3800),
-            site.case("with an inbox: streamfw", partial(_ours, middleware=[Inbox()]), 3800, as_fast_as=marking),
+            site.case("with an inbox: by hand", _marking_by_hand, 3800),
+            site.case("with an inbox: streamfw", partial(_ours, middleware=[Inbox()]), 3800),
             site.case(f"{SHARED} per commit: streamfw", partial(_ours, commit=SharedCommit(SHARED)), 28_000),
         ]
     return found

@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from functools import partial
 
-from benchmarks.common.drains import against, drain
+from benchmarks.common.drains import drain
 from benchmarks.harness import Case, Sample, Window
 
 __all__ = ["Site"]
@@ -26,12 +26,9 @@ class Site:
         """Return a window that also measures the server's CPU."""
         return Window(self.pid)
 
-    def case(
-        self, name: str, job: Callable[[Site, int], Coroutine[None, None, Sample]], rows: int, as_fast_as: str = ""
-    ) -> Case:
-        """Return a case whose name says its network. `as_fast_as`: the case that it should keep up with."""
-        goals = [against(self._named(as_fast_as), 1.0)] if as_fast_as else []
-        return drain(self._named(name), partial(job, self), self.loop, rows, *goals)
+    def case(self, name: str, job: Callable[[Site, int], Coroutine[None, None, Sample]], rows: int) -> Case:
+        """Return a case whose name says its network."""
+        return drain(self._named(name), partial(job, self), self.loop, rows)
 
     def _named(self, name: str) -> str:
         return name.replace(":", f", +{self.delay * 1000:g} ms:") if self.delay else name

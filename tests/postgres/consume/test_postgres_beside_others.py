@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from benchmarks.common.drains import EIGHT
+from benchmarks.common.drains import WORKERS
 from benchmarks.peers.postgres_queues import pgqueuer_drain
 from benchmarks.scenarios.postgres.jobs import Rows
 from benchmarks.scenarios.postgres.own_table import Replying
@@ -22,4 +22,4 @@ async def test_the_peer_handles_all_jobs(database: Postgres) -> None:
 )
 async def test_the_app_and_the_loop_empty_a_queue(database: Postgres, migrated, kind) -> None:
     backlog = kind(database.as_superuser().dsn, 0)
-    assert (await backlog.by_the_service(EIGHT, 600)).count == (await backlog.by_hand(EIGHT, 600)).count == 540
+    assert (await backlog.by_the_service(WORKERS, 600)).count == (await backlog.by_hand(WORKERS, 600)).count == 540

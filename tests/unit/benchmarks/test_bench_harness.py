@@ -374,5 +374,25 @@ def test_the_pages_are_what_the_document_says():
         assert path.read_text() == text, f"{path.name}: render it again with `python -m benchmarks render`"
 
 
+@pytest.mark.parametrize("name", scenarios.names())
+def test_a_page_shows_each_published_case(name):
+    def tripled(sample: Sample) -> Sample:
+        extra = {key: value if key == run.control else 3 * value for key, value in sample.extra.items()}
+        return Sample(sample.count, 3 * sample.wall, 3 * sample.client, 3 * sample.server, extra, sample.disturbed)
+
+    run = load(PUBLISHED)[name]
+    shown = render.files({name: run})
+    hidden = []
+    for case in run.cases:
+        if "/s to 0: " in case.name:  # traffic without a reader, whose CPU is subtracted from that of other cases
+            continue
+        samples = case.samples
+        case.samples = list(map(tripled, samples))
+        if render.files({name: run}) == shown:
+            hidden.append(case.name)
+        case.samples = samples
+    assert not hidden
+
+
 def test_a_full_run_takes_at_most_100_minutes():
     assert sum(scenarios.module(name).scenario("asyncio").minutes for name in scenarios.names()) <= 100

@@ -4,9 +4,7 @@ import asyncio
 
 import pytest
 
-from benchmarks.common.drains import GRID
 from benchmarks.common.source_loop import drain_source, open_source
-from benchmarks.common.tally import Shape
 from benchmarks.counts import fill
 from benchmarks.peers.ruststream import TABLE, each_once
 from benchmarks.scenarios.memory import Memory
@@ -34,17 +32,17 @@ def test_the_source_loop_handles_and_acknowledges_exactly_its_count():
     assert len(handled) == 625
 
 
-@pytest.mark.parametrize("shape", GRID, ids=str)
-def test_each_shape_handles_every_message_and_measures_after_a_tenth(shape):
-    assert asyncio.run(Memory().by_hand(shape, 640)).count == 576
-    assert asyncio.run(Memory().by_the_service(shape, 160)).count == 144
+@pytest.mark.parametrize("workers", [1, 8])
+def test_the_workers_handle_every_message_and_are_measured_after_a_tenth(workers):
+    assert asyncio.run(Memory().by_hand(workers, 640)).count == 576
+    assert asyncio.run(Memory().by_the_service(workers, 160)).count == 144
 
 
 @pytest.mark.parametrize("name", [STANDARD, TABLE])
 def test_each_way_empties_an_sqlite_table(name, tmp_path):
     table = Table(tmp_path, name)
-    for way in (table.by_hand, table.by_the_service, *[table.by_the_source] * (name == STANDARD)):
-        assert asyncio.run(way(Shape(4), 50)).count == 45
+    for way in (table.by_hand, table.by_the_service):
+        assert asyncio.run(way(4, 50)).count == 45
 
 
 @pytest.mark.parametrize("ids", [[1, 2], [1, 2, 2], [1, 2, 3, 3]])
