@@ -20,7 +20,7 @@ def our_calls():
 
 
 def test_the_hooks_are_taken_off_and_restored():
-    App(broker="memory://")
+    App(broker="memory://").build()
     with without_our_hooks():
         assert our_calls() == 0
         assert not create_engine("sqlite://")._has_events
