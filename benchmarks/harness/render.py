@@ -77,7 +77,7 @@ def files(runs: Mapping[str, Run]) -> dict[Path, str]:
             continue
         section = _RANGE.sub(_if_wide, _section(runs[name]))
         if hasattr(module, "readme"):
-            found[README] = _readme_with(module.readme(runs[name]))
+            found[README] = with_figures(README, module.readme(runs[name]))
             leading.append(section)
         else:
             sections.append(section)
@@ -100,8 +100,9 @@ def files(runs: Mapping[str, Run]) -> dict[Path, str]:
     return found
 
 
-def _readme_with(figures: str) -> str:
-    return _FIGURES.sub(lambda _: f"\n{figures}\n", README.read_text())
+def with_figures(page: Path, figures: str) -> str:
+    """Return the text of a page that is written by hand, with `figures` between its two markers."""
+    return _FIGURES.sub(lambda _: f"\n{figures}\n", page.read_text())
 
 
 def preview(run: Run) -> str:

@@ -26,10 +26,10 @@ def consume(work: Work) -> None:
     run(work.plan, subscribed(work))
 
 
-def subscribed(work: Work) -> Callable[..., object]:
+def subscribed(work: Work, at_once: int = AT_ONCE) -> Callable[..., object]:
     plan = work.plan
     if plan.is_real:
-        return subscriber(_source(plan), group=plan.group, workers=AT_ONCE, prefetch=PREFETCH)(work.handle)
+        return subscriber(_source(plan), group=plan.group, workers=at_once, prefetch=PREFETCH)(work.handle)
     workers = 8 if plan.url.startswith("postgres") else 1
     return subscriber(_source(plan), group=plan.group, workers=workers)(work.handle)
 

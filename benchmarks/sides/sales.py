@@ -1,6 +1,12 @@
 """The row that a handler writes exactly once."""
 
+from functools import partial
+
+import asyncpg
+from sqlalchemy.ext.asyncio import AsyncSession, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+
+from .work import TRANSACTIONS
 
 TABLE = "create table sale (id integer primary key, customer text not null)"
 
@@ -13,3 +19,10 @@ class Sale(_Row):
     __tablename__ = "sale"
     id: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
     customer: Mapped[str]
+
+
+def session_maker(url: str) -> async_sessionmaker[AsyncSession]:
+    """Return the sessions of a peer's handlers."""
+    connect = partial(asyncpg.connect, url)
+    engine = create_async_engine("postgresql+asyncpg://", async_creator=connect, pool_size=TRANSACTIONS)
+    return async_sessionmaker(engine, expire_on_commit=False)

@@ -2,13 +2,10 @@
 
 import asyncio
 from collections.abc import Iterator
-from functools import partial
 
-import asyncpg
 from pgmq import Message
-from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
-from .sales import Sale
+from .sales import Sale, session_maker
 from .with_pgmq import connected
 from .work import AT_ONCE, PATIENCE, TRANSACTIONS, Work
 
@@ -27,9 +24,7 @@ async def consume(work: Work) -> None:
                     await work.handle(order)
 
     plan = work.plan
-    connect = partial(asyncpg.connect, plan.url)
-    engine = create_async_engine("postgresql+asyncpg://", async_creator=connect, pool_size=TRANSACTIONS)
-    maker = async_sessionmaker(engine, expire_on_commit=False)
+    maker = session_maker(plan.url)
     queue = await connected(plan.url)
     while True:
         claimed = iter(await queue.read_with_poll(plan.name, vt=PATIENCE, qty=AT_ONCE))

@@ -65,6 +65,12 @@ class RealOrder(pydantic.BaseModel):
     lines: list[Line]
 
 
+class TunedOrder(RealOrder):
+    """The model of the peers. It has the setting that streamfw chooses by itself."""
+
+    model_config = pydantic.ConfigDict(cache_strings="keys")
+
+
 Order: TypeAlias = SmallOrder | RealOrder
 Payload: TypeAlias = dict[str, object]
 
@@ -92,8 +98,8 @@ class Work:
 
         if plan.is_real:
             self.model = RealOrder
-            self.decode = RealOrder.model_validate_json
-            self.convert = RealOrder.model_validate
+            self.decode = TunedOrder.model_validate_json
+            self.convert = TunedOrder.model_validate
             self.handle = real
         else:
             self.model = SmallOrder

@@ -1,4 +1,4 @@
-"""streamfw beside the fastest libraries for each work, with an empty handler and a real one."""
+"""streamfw beside the usual library, the fastest ones and a loop by hand, with a real handler and an empty one."""
 
 from __future__ import annotations
 
@@ -9,22 +9,25 @@ from functools import cache, partial
 from benchmarks.harness import Case, Goal, Sample, Scenario
 from benchmarks.sides.work import Plan
 
-from .grid import COMPARISONS, EMPTY, HANDLERS, IDLE, IDLE_CPU, KAFKA, QUIX, REAL, Comparison, Side
+from .grid import COMPARISONS, HANDLERS, IDLE, KAFKA, QUIX, REAL, VARIANTS, Comparison, Side
 from .measuring import drain, idle
-from .page import ABOUT, readme, section
+from .page import ABOUT, pages, readme, section
 from .processes import install
 from .servers import SERVERS, Server
 
-__all__ = ["readme", "scenario", "section"]
+__all__ = ["pages", "readme", "scenario", "section"]
 
 PACKAGES = (
     "aiormq",
+    "asyncpg",
+    "celery",
     "confluent-kafka",
     "dbos",
     "faststream",
     "pgmq",
     "pgqueuer",
     "pika",
+    "procrastinate",
     "pydantic",
     "quixstreams",
     "streaq",
@@ -52,7 +55,7 @@ def scenario(loop: str) -> Scenario:
             return Case(
                 name=comparison.case(handler, side),
                 run=partial(measure, comparison, handler, side),
-                count={EMPTY: side.empty, REAL: side.real, IDLE: 1}[handler],
+                count=1 if handler == IDLE else side.backlogs[handler],
                 fixed=True,
                 goals=_goals(comparison, handler, side),
             )
@@ -61,17 +64,17 @@ def scenario(loop: str) -> Scenario:
         facts.update({name: versions[name] for name in PACKAGES})
         facts["redis-py"] = versions["redis"]
         found = [case(KAFKA, IDLE, side) for side in (KAFKA.ours, QUIX)]
+        found += [case(KAFKA, REAL, side) for side in VARIANTS]
         for comparison in COMPARISONS:
-            found += [case(comparison, handler, side) for handler in HANDLERS for side in comparison.sides]
+            for handler in HANDLERS:
+                found += [case(comparison, handler, side) for side in comparison.sides if handler in side.backlogs]
         with ExitStack() as servers:
             yield found
 
-    return Scenario(name="fastest", title="The fastest peers", about=ABOUT, cases=cases, minutes=10, facts=facts)
+    return Scenario(name="fastest", title="The fastest peers", about=ABOUT, cases=cases, minutes=15, facts=facts)
 
 
 def _goals(comparison: Comparison, handler: str, side: Side) -> list[Goal]:
-    if side is comparison.ours:
+    if side.goal is None or handler != REAL:
         return []
-    measure = IDLE_CPU if handler == IDLE else "cpu"
-    at_least = side.goal if handler == REAL else None
-    return [Goal(measure=measure, reference=comparison.case(handler, comparison.ours), at_least=at_least)]
+    return [Goal(measure="cpu", reference=comparison.case(REAL, comparison.ours), at_least=side.goal)]

@@ -7,6 +7,7 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
 from itertools import count
 from typing import NamedTuple
 
@@ -131,15 +132,17 @@ class Redis(Server):
 
     @contextmanager
     def backlog(self, side: Side, plan: Plan) -> Iterator[Backlog]:
-        def is_settled() -> bool:
-            (group,) = self._client.xinfo_groups(stream)
-            return not group["pending"]
-
         plan = replace(plan, url=self._url)
         self._client.flushall()
         fill(side.filler, plan)
-        stream = max(self._client.scan_iter(count=1000, _type="stream"), key=self._client.xlen)
-        yield Backlog(plan, is_settled)
+        if streams := list(self._client.scan_iter(count=1000, _type="stream")):
+            yield Backlog(plan, partial(self._has_no_pending, max(streams, key=self._client.xlen)))
+        else:  # Celery moves each message from a list to the hash "unacked"
+            yield Backlog(plan, lambda: not self._client.exists(plan.name, "unacked"))
+
+    def _has_no_pending(self, stream: bytes) -> bool:
+        (group,) = self._client.xinfo_groups(stream)
+        return not group["pending"]
 
 
 SERVERS: dict[str, Callable[[ExitStack], Server]] = {

@@ -2,6 +2,7 @@
 
 import io
 import sys
+from collections import defaultdict
 from contextlib import contextmanager
 
 import msgspec
@@ -22,30 +23,70 @@ def plan_of(count, is_real=False):
     return Plan(count=count, is_real=is_real, loop="asyncio")
 
 
-def files_with(cpu):
-    """Render a run in which streamfw takes 1 s of CPU and each peer 9 s, except for the cases in `cpu`."""
-    run = replace(new_run(fastest.scenario("uvloop"), "uvloop"), commit="1234567890ab")
-    for comparison in grid.COMPARISONS:
-        for handler in (*grid.HANDLERS, grid.IDLE):
-            for side in comparison.sides:
-                name = comparison.case(handler, side)
-                seconds = cpu.get(name, 1 if side is comparison.ours else 9)
-                sample = Sample(1000, 1, client=0.1, server=seconds - 0.1, extra={grid.IDLE_CPU: seconds})
-                run.cases.append(CaseResult(name=name, samples=[sample] * 3))
-    files = render.files(load(PUBLISHED) | {"fastest": run})
-    return {path.name: " ".join(text.split()) for path, text in files.items()}
+@pytest.fixture
+def measured_cases(monkeypatch):
+    monkeypatch.setattr(fastest, "install", lambda: defaultdict(str))
+    with fastest.scenario("uvloop").cases() as found:
+        return found
 
 
-def test_the_readme_names_the_peer_with_the_least_cpu_even_if_it_leads():
-    cpu = {"Redis, empty: redis-py loop": 0.4, "Redis, real: redis-py loop": 0.5}
-    cpu |= {"Redis, empty: taskiq": 3, "Redis, real: streaq": 2}
+@pytest.fixture
+def files_with(measured_cases):
+    """Renders three rounds in which streamfw takes 1 s of CPU and each peer 9 s, except for the cases in `cpu`."""
+
+    def rendered(cpu):
+        run = replace(new_run(fastest.scenario("uvloop"), "uvloop"), commit="1234567890ab")
+        for case in measured_cases:
+            rounds = cpu.get(case.name, [1 if ": streamfw" in case.name else 9] * 3)
+            samples = [Sample(1000, seconds, 0.1, seconds - 0.1, {grid.IDLE_CPU: seconds}) for seconds in rounds]
+            run.cases.append(CaseResult(name=case.name, samples=samples))
+        files = render.files(load(PUBLISHED) | {"fastest": run})
+        return {path.name: " ".join(text.split()) for path, text in files.items()}
+
+    return rendered
+
+
+def test_the_readme_has_one_row_per_work_with_the_best_sides_even_if_they_lead(files_with):
+    cpu = {"Redis, real: redis-py loop": [0.5] * 3, "Redis, real: streaq": [0.8] * 3, "Redis, empty: taskiq": [0.2] * 3}
+    cpu |= {"RabbitMQ, real: Celery": [2] * 3, "RabbitMQ, real: aiormq loop": [3] * 3}
     readme = files_with(cpu)["README.md"]
-    assert "| Redis | redis-py loop | 0.40 | 0.50 |" in readme
-    assert "| Redis frameworks | taskiq / streaq | 3.0 | 2.0 |" in readme
-    assert readme.partition("<!-- figures -->")[2].partition("<!--")[0].count("| |") == 1 + 8  # the rule and the rows
+    assert "| Redis | 1,000 | Celery 9.0 | streaq 0.80 | redis-py 0.50 |" in readme
+    assert "| RabbitMQ | 1,000 | Celery 2.0 | Celery 2.0 | aiormq 3.0 |" in readme
+    assert readme.partition("<!-- figures -->")[2].partition("<!--")[0].count("| |") == 1 + 6  # the rule and the rows
 
 
-def test_the_page_opens_with_the_fastest_peers_and_names_their_commit():
+def test_the_readme_marks_a_tie_and_names_the_settings(files_with):
+    readme = files_with({"Postgres, real: asyncpg loop": [0.8, 0.9, 1.1]})["README.md"]
+    assert "| Postgres | 1,000 | procrastinate 9.0 | pgmq 9.0 | asyncpg ≈0.90 |" in readme
+    assert "`workers=100` and `prefetch=1000`, on uvloop" in readme
+
+
+def test_the_page_on_sizing_has_the_effect_of_each_setting(files_with):
+    rounds = {"one worker": [10] * 3, "Struct": [0.5] * 3, "asyncio": [0.8, 0.8, 1.1]}
+    page = files_with({f"Kafka, real: streamfw, {name}": seconds for name, seconds in rounds.items()})["planning.md"]
+    assert "| `workers=100` instead of 1 | 100 to 1,000 | 90 % less |" in page
+    assert "| a Struct instead of a pydantic model | 1,000 to 2,000 | 50 % less |" in page
+    assert "| uvloop instead of asyncio | 1,200 to 1,000 | ≈25 % more |" in page
+    assert "commit `12345678`" in page
+
+
+def test_a_goal_compares_a_peer_with_our_real_handler_at_the_same_work(measured_cases):
+    references = {case.name: goal.reference for case in measured_cases for goal in case.goals}
+    assert references["RabbitMQ, real: pika loop"] == "RabbitMQ, real: streamfw"
+    for name, reference in references.items():
+        assert reference == f"{name.partition(', real: ')[0]}, real: streamfw"
+
+
+def test_the_peers_cache_strings_as_streamfw_does():
+    work = Work(plan_of(1, is_real=True))
+    ((payload,),) = work.chunks()
+    first, second = (work.decode(msgspec.json.encode(payload)) for _ in range(2))
+    assert first == second
+    assert first.lines[0].sku is not second.lines[0].sku
+    assert "cache_strings" not in work.model.model_config  # or streamfw's own choice would not be measured
+
+
+def test_the_page_opens_with_the_fastest_peers_and_names_their_commit(files_with):
     opening, first, *_ = files_with({})["benchmarks.md"].split("## ")
     assert "| The fastest peers | `12345678` |" in opening
     assert "| all others |" in opening
@@ -95,6 +136,12 @@ def test_our_side_is_measured_after_a_tenth_and_must_settle(tmp_path, monkeypatc
     assert sample.count == 45 and sample.client > 0
     with pytest.raises(processes.Incomplete, match="not settled"):
         measuring.drain(SqliteFile(tmp_path / "b.db", False), grid.REDIS.ours, plan_of(50))
+
+
+@pytest.mark.parametrize("side", grid.VARIANTS, ids=lambda side: side.module)
+def test_each_variant_of_our_side_handles_its_backlog(side, tmp_path, monkeypatch):
+    monkeypatch.setattr(processes, "PYTHON", sys.executable)
+    assert measuring.drain(SqliteFile(tmp_path / "a.db", True), side, plan_of(20, is_real=True)).count == 18
 
 
 @pytest.mark.parametrize(("reports", "error"), [("", "ended before it was complete"), ("complete\n4 calls", "4 calls")])
