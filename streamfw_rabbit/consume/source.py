@@ -231,6 +231,8 @@ class RabbitSource(Source):
         """Return whether to ask the queue never to take messages back; see `consumer_timeout`."""
         if not self._settings.heartbeat:
             return False  # then only the timeout frees the messages of a frozen process
+        if self._subscription.ordered_by is None and "x-consumer-timeout" in self._plan.source.arguments:
+            return False  # the user wants that timeout, and it breaks no order
         has_timeout = self._plan.source.type == "quorum" and connection.server_version >= QUORUM_TIMEOUTS
         return has_timeout and not self._window.changes
 

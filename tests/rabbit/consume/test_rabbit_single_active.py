@@ -8,6 +8,7 @@ from streamfw import App, Backoff, subscriber
 from streamfw_rabbit import RabbitBroker, RabbitQueue
 from streamfw_rabbit.consume import lost_node
 from streamfw_rabbit.consume.consumer_timeout import ConsumerTimeout
+from streamfw_rabbit.topology.server_versions import QUORUM_TIMEOUTS
 from tests.helpers import eventually
 from tests.rabbit.consume.test_rabbit_order import TIMEOUT, outlast_the_timeout, shorten_the_timeout
 from tests.rabbit.rabbit_broker_kit import connected, new_name, raw, version_of
@@ -88,6 +89,20 @@ async def test_without_heartbeats_the_servers_timeout_frees_the_messages(own_rab
         await replicas.publish(frozen, [0])
         await eventually(lambda: replicas.begun)
         await outlast_the_timeout(server)
+        await eventually(lambda: ("standby", 0) in replicas.begun)
+        replicas.gate.set()
+
+
+@pytest.mark.repetition
+async def test_an_unordered_queue_keeps_a_timeout_that_its_arguments_set(own_rabbit):
+    server = own_rabbit.facts
+    queue = RabbitQueue(new_name(), single_active=True, arguments={"x-consumer-timeout": 1000})
+    replicas = Replicas(queue, ordered_by=None)
+    hanging = replicas.app("hanging", server.url)
+    async with hanging.running(), replicas.app("standby", server.url).running():
+        if version_of(hanging.connection()) < QUORUM_TIMEOUTS:
+            pytest.skip("before 4.3, parking keeps every timeout from applying")
+        await replicas.publish(hanging, [0])
         await eventually(lambda: ("standby", 0) in replicas.begun)
         replicas.gate.set()
 
