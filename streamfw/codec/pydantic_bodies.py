@@ -193,10 +193,11 @@ def _core_config(model: type, schema: CoreSchema) -> CoreConfig | None:
     """Return the configuration of a model's validator, or None if a second validator could behave differently.
 
     pydantic reuses the first validator inside the second. If the model is recursive or has changed its schema, the
-    functions around it would then run twice.
+    functions around it would then run twice. A model with such a function is built again instead, from inner models
+    that may have changed since.
     """
     part: Any = schema
-    while part["type"] in ("definitions", "function-after", "function-wrap"):
+    if part["type"] == "definitions":
         part = part["schema"]
     config: CoreConfig | None = part.get("config") if part.get("cls") is model else None
     return config

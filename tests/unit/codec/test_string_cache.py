@@ -99,8 +99,22 @@ class Caching(Plain):
     model_config = ConfigDict(cache_strings="all")
 
 
-WITHOUT_CACHE = [Plain, Configured, Checked, Wrapped, Box[str], Data, Plain | None, Annotated[Plain, "note"]]
-OTHERS = [Recursive, Initialized, Deferred, OwnSchema, Before, Twice, Caching, list[Checked], pydantic.RootModel[dict]]
+class Rebuilt(BaseModel):
+    name: str
+
+
+class AroundRebuilt(Checked):
+    """Its own validator keeps the inner model as it was before the rebuild."""
+
+    children: list[Rebuilt] = []
+
+
+Rebuilt.model_config["str_to_upper"] = True
+Rebuilt.model_rebuild(force=True)
+
+WITHOUT_CACHE = [Plain, Configured, Box[str], Data, Plain | None, Annotated[Plain, "note"]]
+WITH_FUNCTIONS = [Checked, Wrapped, Recursive, Before, Twice, AroundRebuilt, list[Checked]]
+OTHERS = [*WITH_FUNCTIONS, Initialized, Deferred, OwnSchema, Caching, pydantic.RootModel[dict]]
 BODIES = [
     b'{"name":"tea"}',
     b'{"Name":"tea","at":"2026-01-01T00:00:00Z","children":[{"name":"cup"}]}',
