@@ -26,6 +26,7 @@ import msgspec
 
 from streamfw.broker import Subscription
 from streamfw.errors import BrokerError, BrokerRefused, BrokerUnavailable
+from streamfw.util.conversions import exact_text
 from streamfw_rabbit.amqp.channel import FieldValue
 from streamfw_rabbit.amqp.supervisor import ConnectionSupervisor
 from streamfw_rabbit.errors import AccessRefused, ChannelGone, NotFound, PreconditionFailed, TopologyMismatch
@@ -143,7 +144,7 @@ def plan_of(subscription: Subscription, settings: Settings) -> Plan:
         source=source,
         declare=source.declare or settings.declare,
         arguments=arguments,
-        exchange=subscription.name if plain else None,
+        exchange=exact_text(subscription.name) if plain else None,  # aiormq would declare the `str` of a member
         bindings=source.bindings(),
         dead_letter=subscription.listed_at if failing is None else None,
     )

@@ -14,7 +14,6 @@ from streamfw_redis import Channel
 from tests.helpers import eventually
 
 BROKERS = ["memory", "sqlite", "postgres", "mysql", "redis", "nats", "kafka", "rabbit"]
-NEVER_STARTED = ("kafka", "rabbit")  # in 0.9.0, with a member of `class Queues(str, Enum)`
 
 
 @pytest.fixture
@@ -59,7 +58,7 @@ async def test_a_member_means_its_value_and_stored_names_stay(broker, url, base)
 
     publisher = Publisher(queues.ORDERS)
     app = App(ship, name="shop", broker=url, publishers=[publisher])
-    stays = base == "str" and broker not in NEVER_STARTED
+    stays = base == "str" and broker != "kafka"
     letters_at = "Queues.ORDERS.dead" if stays else f"{queues.ORDERS.value}.dead"
     assert [repr(letters_at) in text for text in enum_warnings(app)] == [True] * stays
 
@@ -127,6 +126,25 @@ async def test_a_group_has_the_stored_name_of_earlier_releases(broker, url):
     assert seen == [1, 2]
 
 
+@pytest.mark.parametrize("broker", ["rabbit"])
+async def test_a_plain_name_reads_the_queue_of_earlier_releases(url):
+    orders = new_queues().ORDERS
+    group = uuid4().hex
+    seen = []
+
+    @subscriber(orders, group=group)
+    async def ship(order: int) -> None:
+        seen.append(order)
+
+    await app_on(url, "Queues.ORDERS", group=group).create_groups()
+    async with App(broker=url).running() as app:
+        await app.publish("Queues.ORDERS", 1)
+    async with App(ship, broker=url).running() as app:
+        await app.publish(orders, 2)
+        await eventually(lambda: 2 in seen)
+    assert sorted(seen) == [1, 2]
+
+
 @pytest.mark.kafka
 async def test_a_transaction_publishes_to_a_member(kafka):
     queues = new_queues()
@@ -157,6 +175,7 @@ RABBIT = "amqp://127.0.0.1:1"
 POSTGRES = "postgresql://shop@127.0.0.1:1/shop"
 WORKED = {
     "bound queue": (RABBIT, lambda name: RabbitQueue(name, exchange=Exchange("events", "fanout"))),
+    "queue and exchange": (RABBIT, lambda name: RabbitQueue(name, exchange=Exchange(name, "fanout"))),
     "stream": (RABBIT, lambda name: Stream(name, store=MemoryOffsets())),
     "log": (POSTGRES, lambda name: Shared(Log(name))),
     "table": (POSTGRES, lambda name: QueueTable(name, id="id")),
@@ -192,7 +211,7 @@ def test_a_named_queue_for_the_letters_ends_the_warning():
     assert enum_warnings(app_on("memory://", new_queues().ORDERS, dead_letter="Queues.ORDERS.dead")) == []
 
 
-@pytest.mark.parametrize("production", ["sqlite:///shop.db", "amqp://127.0.0.1:1"], ids=["stays", "converted"])
+@pytest.mark.parametrize("production", ["sqlite:///shop.db", "kafka://127.0.0.1:1"], ids=["stays", "converted"])
 async def test_a_test_app_has_the_names_of_production(production):
     app = app_on(production, new_queues().ORDERS)
     expected = app.build().subscribers[0].subscription.dead_letter

@@ -6,10 +6,9 @@ Where such a subscriber has worked, the member stays in its declaration, so that
 
     source                                                       the member
     ----------------------------------------------------------   ----------
-    a plain name on Kafka or RabbitMQ                            its value
+    a plain name on Kafka                                        its value
     a Topic without a pattern                                    its value
     Queue, Channel, and a RabbitQueue without bindings           its value, with a warning
-    RabbitQueue or Stream whose Exchange has such a name too     its value
     any other                                                    stays
 """
 
@@ -34,8 +33,6 @@ __all__ = ["with_plain_fields", "with_plain_names"]
 
 T = TypeVar("T")
 
-_NEVER_STARTED: Final = ("kafka", "amqp")
-"""The schemes of the brokers on which a subscriber to such a member has failed at its start."""
 _DECLARED_FIELDS: Final = ("exchange", "bind", "retry_topic")
 """The fields of sources with the names of further exchanges or topics. No stored name is derived from those."""
 
@@ -51,14 +48,14 @@ def with_plain_names(
             continue
         url = unwrapped(getattr(broker, "real_url", broker.url)).lower()  # A test app shows the names of production.
         d = msgspec.structs.replace(given, source=_plain_source(given.source, url))
-        for text in (*_source_warnings(given, d), *_group_warnings(d.group or app_name, url)):
+        for text in (*_source_warnings(given, d, url), *_group_warnings(d.group or app_name, url)):
             findings.warn(f"{d.where} ({location_of(d.handler)}): {text}")
         yield d
 
 
 def _plain_source(source: object, url: str) -> object:
     if isinstance(source, str):
-        return exact_text(source) if url.startswith(_NEVER_STARTED) else source
+        return exact_text(source) if url.startswith("kafka") else source
     if isinstance(source, Shared) and (log := _plain_source(source.log, url)) is not source.log:
         shared = copy(source)
         vars(shared)["log"] = log
@@ -70,8 +67,7 @@ def _has_failed(source: object) -> bool:
     """Return whether this source object has got no messages in 0.9.0 if its name was such a member."""
     if type(source).__name__ == "Topic":
         return getattr(source, "pattern", None) is None
-    exchange = getattr(source, "exchange", None)
-    return _has_read_elsewhere(source) or is_misformatted(getattr(exchange, "name", None))
+    return _has_read_elsewhere(source)
 
 
 def _has_read_elsewhere(source: object) -> bool:
@@ -101,7 +97,7 @@ def with_plain_fields(value: T, keeps_name: bool = False) -> T:
     return msgspec.structs.replace(value, **changes) if changes else value
 
 
-def _source_warnings(given: Declaration, d: Declaration) -> Iterator[str]:
+def _source_warnings(given: Declaration, d: Declaration, url: str) -> Iterator[str]:
     member = _name_in(given.source)
     if not is_misformatted(member):
         return
@@ -114,7 +110,7 @@ def _source_warnings(given: Declaration, d: Declaration) -> Iterator[str]:
                 f"it reads {value!r}, but up to 0.9.0 it read {formatted!r}, because {cause}. If messages are "
                 f"published there, write the name {formatted!r}; otherwise make its class a StrEnum"
             )
-    elif not isinstance(d.source, str):
+    elif not isinstance(d.source, str) or url.startswith("amqp"):  # RabbitMQ names the queue after it
         letters = "" if d.listed_at is None else f", and its dead letters go to {d.listed_at!r}"
         yield (
             f"{cause}, so it is stored as {formatted!r}{letters}. A StrEnum gives {value!r} instead, but moves "
