@@ -75,12 +75,12 @@ async def test_a_member_means_its_value_and_stored_names_stay(broker, url, base)
 
 
 SOURCES = {
-    "postgres-Queue": lambda queues: (Queue(queues.ORDERS), queues.ORDERS),
+    "postgres-Queue": lambda queues: (Queue(queues.ORDERS), "Queues.ORDERS"),
     "postgres-Log": lambda queues: (Shared(Log(queues.ORDERS)), queues.ORDERS),
     "rabbit-Stream": lambda queues: (Stream(queues.ORDERS, store=MemoryOffsets()), queues.ORDERS),
-    "redis-Channel": lambda queues: (Channel(queues.ORDERS), queues.ORDERS),
+    "redis-Channel": lambda queues: (Channel(queues.ORDERS), "Queues.ORDERS"),
     "kafka-Topic": lambda queues: (Topic(queues.ORDERS), queues.ORDERS),
-    "rabbit-RabbitQueue": lambda queues: (RabbitQueue(queues.ORDERS), queues.ORDERS),
+    "rabbit-RabbitQueue": lambda queues: (RabbitQueue(queues.BILLING), "Queues.BILLING"),
     "rabbit-Exchange": lambda queues: (
         RabbitQueue(queues.ORDERS, exchange=Exchange(queues.EVENTS, "fanout")),
         queues.EVENTS,
@@ -89,7 +89,7 @@ SOURCES = {
 
 
 @pytest.mark.parametrize(("broker", "make"), [(name.partition("-")[0], SOURCES[name]) for name in SOURCES], ids=SOURCES)
-async def test_a_source_gets_what_is_published_to_its_member(url, make):
+async def test_a_source_gets_what_is_published_to_its_name(url, make):
     queues = new_queues()
     source, name = make(queues)
     seen = []
@@ -195,11 +195,11 @@ def test_a_source_that_has_worked_keeps_its_stored_name(production, make):
 
 
 @pytest.mark.parametrize(("production", "make"), READ_ELSEWHERE.values(), ids=READ_ELSEWHERE)
-def test_a_source_that_no_publish_of_its_member_reached_warns_of_its_former_name(production, make):
+def test_a_source_that_no_publish_of_its_member_reaches_keeps_its_name_and_says_so(production, make):
     orders = new_queues().ORDERS
     app = app_on(production, make(orders))
-    assert f"{app.build().subscribers[0].subscription.name}" == orders.value
-    assert "write the name 'Queues.ORDERS'" in enum_warnings(app)[0]
+    assert app.build().subscribers[0].subscription.name == "Queues.ORDERS"
+    assert f"a publish of the member goes to {orders.value!r}" in enum_warnings(app)[0]
 
 
 def test_a_group_keeps_its_offsets():

@@ -8,7 +8,6 @@ Where such a subscriber has worked, the member stays in its declaration, so that
     ----------------------------------------------------------   ----------
     a plain name on Kafka                                        its value
     a Topic without a pattern                                    its value
-    Queue, Channel, and a RabbitQueue without bindings           its value, with a warning
     any other                                                    stays
 """
 
@@ -48,7 +47,7 @@ def with_plain_names(
             continue
         url = unwrapped(getattr(broker, "real_url", broker.url)).lower()  # A test app shows the names of production.
         d = msgspec.structs.replace(given, source=_plain_source(given.source, url))
-        for text in (*_source_warnings(given, d, url), *_group_warnings(d.group or app_name, url)):
+        for text in (*_source_warnings(d, url), *_group_warnings(d.group or app_name, url)):
             findings.warn(f"{d.where} ({location_of(d.handler)}): {text}")
         yield d
 
@@ -60,22 +59,8 @@ def _plain_source(source: object, url: str) -> object:
         shared = copy(source)
         vars(shared)["log"] = log
         return shared
-    return with_plain_fields(source, keeps_name=not _has_failed(source))
-
-
-def _has_failed(source: object) -> bool:
-    """Return whether this source object has got no messages in 0.9.0 if its name was such a member."""
-    if type(source).__name__ == "Topic":
-        return getattr(source, "pattern", None) is None
-    return _has_read_elsewhere(source)
-
-
-def _has_read_elsewhere(source: object) -> bool:
-    """Return whether this source has read ``Queues.ORDERS``, while a publish of the member went to its value."""
-    kind = type(source).__name__
-    if kind == "RabbitQueue":
-        return getattr(source, "exchange", None) is None and not getattr(source, "bind", ())
-    return kind in ("Queue", "Channel")
+    has_failed = type(source).__name__ == "Topic" and getattr(source, "pattern", None) is None
+    return with_plain_fields(source, keeps_name=not has_failed)
 
 
 def with_plain_fields(value: T, keeps_name: bool = False) -> T:
@@ -97,20 +82,16 @@ def with_plain_fields(value: T, keeps_name: bool = False) -> T:
     return msgspec.structs.replace(value, **changes) if changes else value
 
 
-def _source_warnings(given: Declaration, d: Declaration, url: str) -> Iterator[str]:
-    member = _name_in(given.source)
+def _source_warnings(d: Declaration, url: str) -> Iterator[str]:
+    member = _name_in(d.source)
     if not is_misformatted(member):
         return
     value = exact_text(member)
     formatted = f"{member}"
     cause = f"{member!r} is no member of a StrEnum"
-    if not is_misformatted(_name_in(d.source)):
-        if _has_read_elsewhere(d.source):
-            yield (
-                f"it reads {value!r}, but up to 0.9.0 it read {formatted!r}, because {cause}. If messages are "
-                f"published there, write the name {formatted!r}; otherwise make its class a StrEnum"
-            )
-    elif not isinstance(d.source, str) or url.startswith("amqp"):  # RabbitMQ names the queue after it
+    if type(d.source).__name__ in ("Queue", "Channel", "RabbitQueue"):
+        cause = f"a publish of the member goes to {value!r}, and not to this source's name. {cause}"
+    if not isinstance(d.source, str) or url.startswith("amqp"):  # RabbitMQ names the queue after it
         letters = "" if d.listed_at is None else f", and its dead letters go to {d.listed_at!r}"
         yield (
             f"{cause}, so it is stored as {formatted!r}{letters}. A StrEnum gives {value!r} instead, but moves "
