@@ -107,7 +107,7 @@ class Inbox(Component):
         self._key = key
         self._per_name = per_name
         self._keep = keep
-        self._scope = member_value(scope)
+        self._scope = scope
         self._state = InboxState(owner, lease)
         self._state.trouble = Trouble(logger, f"using the inbox in {store!r}")
         self._renewing = Trouble(logger, "renewing the claims of the inbox")
@@ -294,6 +294,13 @@ def inbox_warnings(subscriber: UsingSubscriber) -> Iterable[str]:
     lacks_choice = any(inbox._per_name is None and inbox._key is not message_id for inbox in inboxes)
     if lacks_choice and reads_several_names(subscriber.subscription):
         yield SEVERAL_NAMES % subscriber.where
+    for inbox in inboxes:
+        scope: object = inbox._scope or subscriber.app
+        if not isinstance(scope, str):
+            yield (
+                f"{subscriber.where}: the scope of its inbox, or else the app's name, is not text, so the marks are "
+                f"stored under {scope!r}. Text or a StrEnum gives other marks, so earlier messages would count as new"
+            )
 
 
 def _inside(inbox: Inbox, middleware: Sequence[object]) -> Sequence[object]:

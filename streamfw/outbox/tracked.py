@@ -42,6 +42,7 @@ from streamfw.inbox.publishes import new_stamp
 from streamfw.message import SEND, STAMP, Message, MessageBatch, Outgoing
 from streamfw.outcome import ACK, Outcome
 from streamfw.unit_of_work import CURRENT_UNIT, add_step
+from streamfw.util.conversions import app_name_text
 from streamfw.vocabulary.middleware import Middleware, Next, NextPublish, PublishMiddleware
 
 from .acknowledging import Acknowledger, receipt_of
@@ -415,7 +416,7 @@ class Tracked(Sender):
 
     def for_subscriber(self, subscriber: UsingSubscriber) -> Middleware:
         """Return the middleware of one subscriber."""
-        self._app_name = subscriber.app or self._app_name
+        self._app_name = app_name_text(subscriber.app) or self._app_name
         ordered = subscriber.subscription.ordered_by is not None
 
         def acknowledge(message: Message | MessageBatch, call_next: Next) -> Awaitable[object]:

@@ -12,6 +12,7 @@ from uuid import UUID
 import msgspec
 
 __all__ = [
+    "app_name_text",
     "exact_text",
     "id_text",
     "is_misformatted",
@@ -95,6 +96,11 @@ def id_text(value: T | int | UUID) -> T | str:
     if isinstance(value, int):
         return str(int(value))  # an enum would give its name
     return str(value) if isinstance(value, UUID) else value
+
+
+def app_name_text(value: T) -> T | str:
+    """Like `name_text`, and also for a `Path`, a whole number or a UUID."""
+    return name_text(id_text(path_text(value)))
 
 
 def seconds_of(value: T | timedelta) -> T | float:

@@ -6,6 +6,7 @@ from uuid import uuid4
 import pytest
 
 from streamfw import App, DeadLetter, Message, Publisher, QueueTable, Shared, subscriber
+from streamfw.inbox import Inbox
 from streamfw.testing import TestApp
 from streamfw_kafka import Topic
 from streamfw_postgres import Log, Queue
@@ -217,3 +218,8 @@ async def test_a_test_app_has_the_names_of_production(production):
     expected = app.build().subscribers[0].subscription.dead_letter
     async with TestApp(app):
         assert app.build().subscribers[0].subscription.dead_letter == expected
+
+
+def test_a_plain_member_as_the_scope_of_an_inbox_gets_a_warning():
+    member = new_queues("plain").BILLING
+    assert repr(member) in enum_warnings(app_on("memory://", "orders", middleware=[Inbox(scope=member)]))[0]

@@ -23,3 +23,10 @@ def test_both_releases_have_the_same_marks_letters_and_unique_keys(release, kind
     assert printed(release.then, "a bad1") == "a bad1 | bad1 | new"
     assert printed(release.now, "a b bad2") == "b bad2 | bad1 bad2 | kept"
     assert printed(release.then, "b c") == "c | bad1 bad2 | kept"
+
+
+@only("3bc780cc")
+def test_a_scope_that_is_not_text_keeps_its_marks(release, request):
+    url = database_of("sqlite", request)[0]
+    assert release.then(HERE / "scopes_beside.py", url).strip() == "1 1 1 1"
+    assert release.now(HERE / "scopes_beside.py", url).strip() == "0 0 0 0"

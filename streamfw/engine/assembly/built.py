@@ -43,6 +43,7 @@ class AppDeclaration(msgspec.Struct, kw_only=True):
     - `state_type`: what the lifespan yields, by its annotation.
     - `connection`, `inbox`: return a broker's open connection and its reply inbox, while the app runs.
     - `tables_in_store`: see `TableHomes`.
+    - `given_name`: the argument ``name`` before it became text. The marks of an inbox are made of its `repr`.
     """
 
     settings: Settings
@@ -59,6 +60,7 @@ class AppDeclaration(msgspec.Struct, kw_only=True):
     inbox: Callable[[str], ReplyInbox]
     forward: Forward
     tables_in_store: frozenset[str] = frozenset()
+    given_name: str | None = None
 
 
 class BuiltSubscriber(msgspec.Struct, kw_only=True):

@@ -305,7 +305,7 @@ class SubscriberBuilder:
             subscription=resolved.subscription,
             capabilities=resolved.capabilities,
             store=transaction.database,
-            app=services.app.settings.name,
+            app=services.app.given_name or services.app.settings.name,
             middleware=tuple(self._middleware_of(d, transaction.requires_inbox)),
             marked=transaction.requires_inbox,
         )
