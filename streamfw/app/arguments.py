@@ -17,7 +17,6 @@ from streamfw.engine.assembly.placement import offload_mistakes
 from streamfw.engine.assembly.resources.brokers import origins_of
 from streamfw.engine.publishing.publisher import Publisher
 from streamfw.errors import ConfigError
-from streamfw.util.advice import as_text
 from streamfw.util.conversions import name_text, url_text
 
 __all__ = ["Arguments"]
@@ -49,10 +48,6 @@ class Arguments:
             given = {}
         if overrides.get("name") == "":
             self.mistakes.append(("name", "the name of an app is not empty"))
-        name = overrides.get("name", "")
-        if not isinstance(name, str | bytes):
-            self.mistakes.append(("name", f"the name of an app is text, not {type(name).__name__}{as_text(name)}"))
-            self._overrides = {option: value for option, value in overrides.items() if option != "name"}
         self.brokers: dict[str, str | Broker] = {name_text(name): url_text(url) for name, url in given.items()}
         if broker is not None:
             if "default" in self.brokers:

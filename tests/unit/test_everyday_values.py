@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Annotated
 
 import pytest
+from django.utils.functional import lazystr
 from pydantic import AnyUrl, PostgresDsn, SecretStr
 
 from streamfw import (
@@ -205,7 +206,7 @@ def used(url):
 
 
 PARAMETERS = {
-    "App(name=)": (OPTION, "shop", lambda name: built(app={"name": name})),
+    "App(name=)": ((OPTION[0], ()), "shop", lambda name: built(app={"name": name})),
     "App(store=)": (NAME, "db", lambda name: built(app={"store": name}, transactional=True)),
     "App(outbox=)": (NAME, "db", lambda name: built(app={"outbox": name})),
     "App(brokers={name})": (ANY_NAME, "db", lambda name: list(App(brokers={name: "memory://"}).build().brokers)),
@@ -316,3 +317,11 @@ async def test_another_value_gets_advice(parameter):
 def test_a_header_name_that_encodes_itself_stays():
     ((name, _),) = Headers({EscapedName("\udcff"): "value"}).pairs
     assert name.encode() == b"\xff"
+
+
+@pytest.mark.parametrize("name", [lazystr("shop"), SecretStr("shop"), 1.5], ids=["lazy", "secret", "float"])
+async def test_an_app_whose_name_is_not_text_runs_with_a_warning(name):
+    app = App(subscriber("orders", group="billing")(handler()), name=name, broker="sqlite:///shop.db")
+    async with app.running():
+        await app.publish("orders", 1)
+    assert any("a default group needs text; write" in text for text in app.build().warnings)

@@ -19,6 +19,7 @@ from streamfw.engine.assembly.tables.table_homes import TableHomes
 from streamfw.engine.publishing.path import PublishPath
 from streamfw.engine.runtime.offload.dispatch import Offload
 from streamfw.observe.tracing import BrokerFacts
+from streamfw.util.advice import as_text
 from streamfw.vocabulary.declaration import Declaration
 
 from .brokers import make_brokers, memory_warning, system_of, warning_once
@@ -67,6 +68,12 @@ def make_services(
     Each part gets the other parts that it needs as arguments.
     """
     settings = given.settings
+    app_name: object = settings.name
+    if not isinstance(app_name, str):
+        findings.warn(
+            f"the name of the app is a {type(app_name).__name__}, but a default group needs text{as_text(app_name)}. "
+            "The marks of an inbox change with the name"
+        )
     brokers = make_brokers(settings, given.brokers, findings.errors)
     declared = list(with_plain_names(declared, brokers, settings.name, findings))
     in_middleware = components_among(given.middleware, given.publish_middleware, *(d.middleware for d in declared))
