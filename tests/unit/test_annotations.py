@@ -78,6 +78,17 @@ app = App(orders)
 def password() -> Awaitable[str]: ...
 app = App(ship, broker=RedisBroker("redis://127.0.0.1:1", password=password))
 """,
+    "recursive alias": """
+from typing import Union
+from streamfw import Publisher
+Json = Union[int, list["Json"]]
+async def lifespan():
+    yield seen
+@subscriber("orders")
+async def note(order: int, notes: Annotated[list[Json], State], out: Annotated[Publisher[Json], "out"]) -> None:
+    notes.append(order)
+app = App(note, lifespan=lifespan)
+""",
     "return": """
 @subscriber("orders")
 async def note(order: int) -> Outcome | None:
@@ -127,4 +138,10 @@ async def test_a_name_that_nothing_needs_may_be_undefined(load, place):
 def test_a_needed_name_is_in_the_error(load, place):
     shop = load(NEEDING_DECIMAL[place] + "\napp = App(subscriber('orders')(note))")
     with pytest.raises(ExceptionGroup, match=r"note\('orders'\).*Decimal"):
+        shop.app.build()
+
+
+def test_the_error_names_an_undefined_generic(load):
+    shop = load("async def note(order: Awaitable[int]) -> None: ...\napp = App(subscriber('orders')(note))")
+    with pytest.raises(ExceptionGroup, match="name 'Awaitable' is not defined"):
         shop.app.build()

@@ -130,6 +130,6 @@ def returned(handler: Callable[..., Any]) -> tuple[Any, ...]:
         returns = hints_of(function_of(handler)).get("return", Any)
     except Exception:  # The reader of the parameters reports annotations that cannot be evaluated.
         return (Any,)
-    if undefined_in(returns):
+    if undefined_in(returns, function_of(handler)):
         return (Any,)
     return tuple(part for part in parts_of(returns) if not (isinstance(part, type) and issubclass(part, Outcome)))

@@ -218,12 +218,13 @@ class ParameterReader:
 
     def _require_type(self, parameter: Parameter, hint: object) -> None:
         """Raise `NameError` if an annotation has an undefined name, unless a provider supplies the value anyway."""
-        undefined = undefined_in(hint)
+        function = function_of(self.handler)
+        undefined = undefined_in(hint, function)
         if undefined is None:
             return
         # The type might be that of a session. The transaction supplies that, and not the provider in the default.
         marker = dependency_in(hint, None if self.transactional else parameter.default)
-        if marker is None or marker.dependency is None or undefined_in(marker.dependency):
+        if marker is None or marker.dependency is None or undefined_in(marker.dependency, function):
             raise NameError(f"name {undefined!r} is not defined")
 
     def _read_own(self, parameter: Parameter, hint: Any) -> None:
