@@ -112,6 +112,9 @@ NEEDING_DECIMAL = {
     "field": "@dataclass\nclass Order:\n    price: Decimal\nasync def note(order: Order) -> None: ...",
 }
 
+if sys.version_info >= (3, 12):
+    NEEDING_DECIMAL["alias"] = "type Prices = dict[str, Decimal]\nasync def note(order: Prices) -> None: ..."
+
 
 @pytest.fixture(params=[FUTURE, ""] if LAZY else [FUTURE], ids=lambda line: "future" if line else "lazy")
 def load(request, monkeypatch):

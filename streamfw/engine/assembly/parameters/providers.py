@@ -41,7 +41,14 @@ def marker_in(hint: object, default: object, *names: str) -> Any:
 
 def dependency_in(hint: object, default: object = None) -> Any:
     """Return the ``Depends(..)`` of a parameter, or None."""
-    return marker_in(getattr(hint, "__value__", hint), default, "fastapi.Depends", "fast_depends.Dependant")
+    return marker_in(_without_alias(hint), default, "fastapi.Depends", "fast_depends.Dependant")
+
+
+def _without_alias(hint: object) -> object:
+    """Return the value of a ``type`` statement. Whoever needs the type reports an undefined name in it."""
+    with suppress(NameError):
+        return getattr(hint, "__value__", hint)
+    return hint
 
 
 class Provider:
@@ -52,7 +59,7 @@ class Provider:
     """
 
     def __init__(self, marker: Any, hint: Any) -> None:
-        self.marker, self.kind = marker, unmarked(getattr(hint, "__value__", hint))[0]
+        self.marker, self.kind = marker, unmarked(_without_alias(hint))[0]
         self.original = marker.dependency or self.kind
         if not callable(self.original) or self.original is inspect.Parameter.empty:
             raise TypeError(f"Depends takes a function or a class, not {marker.dependency!r}")
