@@ -24,6 +24,7 @@ from streamfw.app import App
 from streamfw.app.sandbox import Seam
 from streamfw.broker import Broker, UnitOfWork
 from streamfw.brokerkit.private.django import under_django_tests
+from streamfw.config.settings import Settings
 from streamfw.contracts.store.sql import SqlStore
 from streamfw.contracts.store.transactions import CallerTransactions
 from streamfw.engine.publishing.path import PublishPath
@@ -164,7 +165,8 @@ class _ForNamesakes(_Inside):
         if app._handlers or app._current is not None or app._on_connect is not None:
             return False
         settings, _ = app._read()
-        return settings.name == self._name and settings.in_tests != "live" and super().takes(app)
+        is_namesake = settings.name == self._name and settings.name != Settings().name  # unnamed apps are unrelated
+        return is_namesake and settings.in_tests != "live" and super().takes(app)
 
     def has_bound(self, publisher: Publisher[object]) -> bool:
         """Return whether the app under test uses this publisher too, so that it publishes here already."""

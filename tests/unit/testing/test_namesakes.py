@@ -97,6 +97,14 @@ async def test_another_app_keeps_its_broker(worker, tmp_path, difference):
     assert await on_real_broker(tmp_path) == [7]
 
 
+async def test_two_unnamed_apps_are_no_namesakes(worker, tmp_path):
+    web = App(broker=url_in(tmp_path))
+    async with TestApp(App(ship)) as tb:
+        await publish_with_using(partial(web.publish, "orders"), tmp_path)
+        assert await in_test_app(tb) == []
+    assert await on_real_broker(tmp_path) == [7]
+
+
 async def test_an_app_keeps_its_broker_while_it_runs(worker, tmp_path):
     orders = Publisher("orders")
     web = App(name="shop", broker=url_in(tmp_path), publishers=[orders])
