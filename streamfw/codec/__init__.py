@@ -143,9 +143,9 @@ class MsgpackCodec:
             return bytes
         found = pydantic_bodies.find(annotation)
         if found is not None and not found.ours:
-            decode, validate = msgspec.msgpack.Decoder().decode, pydantic_bodies.adapter(annotation).validate_python
-            # MessagePack has fewer types than Python, so a strict model could not have a UUID.
-            return lambda body: validate(decode(body), strict=False)
+            decode = msgspec.msgpack.Decoder().decode
+            validate = pydantic_bodies.lenient_validator(annotation)
+            return lambda body: validate(decode(body))
         return _decoder(msgspec.msgpack.Decoder, annotation, found, "MessagePack")
 
     def encode(self, value: Any) -> bytes:

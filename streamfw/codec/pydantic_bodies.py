@@ -10,6 +10,7 @@ import dataclasses
 import sys
 import typing
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, NamedTuple, get_args, get_origin
 
 import msgspec
@@ -34,6 +35,7 @@ __all__ = [
     "has_fields",
     "is_mark",
     "json_decoder",
+    "lenient_validator",
     "models_in",
     "plain",
     "refuse_secrets",
@@ -170,6 +172,34 @@ def adapter(annotation: Any) -> TypeAdapter[Any]:
         raise TypeError(str(error).partition("\n")[0]) from error
 
 
+def _naming_undefined(theirs: TypeAdapter[Any], validate: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Let the error name a type that a model lacks. The build cannot refuse it, because it may be defined later."""
+    if theirs.pydantic_complete:
+        return validate
+    from pydantic import PydanticUndefinedAnnotation, PydanticUserError
+
+    def validate_if_defined(value: object) -> object:
+        try:
+            return validate(value)
+        except PydanticUserError:
+            try:
+                theirs.rebuild()
+            except PydanticUndefinedAnnotation as error:
+                raise TypeError(f"name {error.name!r} is not defined: import it outside `if TYPE_CHECKING:`") from None
+            raise
+
+    return validate_if_defined
+
+
+def lenient_validator(annotation: Any) -> Callable[[Any], Any]:
+    """Return pydantic's validator of builtins. Raises `TypeError` if there is none.
+
+    Bodies and rows have fewer types than Python, so a strict model could not have a UUID.
+    """
+    theirs = adapter(annotation)
+    return _naming_undefined(theirs, partial(theirs.validate_python, strict=False))
+
+
 def json_decoder(annotation: Any) -> Callable[[bytes], Any]:
     """Return pydantic's decoder of JSON. Raises `TypeError` if there is none.
 
@@ -181,7 +211,7 @@ def json_decoder(annotation: Any) -> Callable[[bytes], Any]:
 
     is_plain = type(theirs.validator) is SchemaValidator  # no plugin watches it, and the model is complete
     if not is_plain or any("cache_strings" in config_of(model) for model in models_in(annotation)):
-        return theirs.validate_json
+        return _naming_undefined(theirs, theirs.validate_json)
     is_of_model = theirs.validator is getattr(annotation, "__pydantic_validator__", None)
     config = _core_config(annotation, theirs.core_schema) if is_of_model else {}
     if config is None:
@@ -213,16 +243,14 @@ def validate_part(found: Found) -> Callable[[type, Any], Any]:
             f"{found.marks[0]!r} is pydantic's, and {_name(found.ours[0])} is msgspec's, which would not enforce it: "
             "write msgspec.Meta(..), or make it a dataclass or a pydantic model"
         )
-    adapters = {kind: adapter(kind) for kind in found.types}
+    validators = {kind: lenient_validator(kind) for kind in found.types}
 
     def validate(kind: type, value: Any) -> Any:
-        if kind not in adapters:
+        if kind not in validators:
             if is_date_class(kind):
                 return decode_date(kind, value)
             raise TypeError(f"nothing becomes {_name(kind)}")
-        # MessagePack and JSON have fewer types than Python. A strict model could not have a UUID, so it is read
-        # leniently.
-        return adapters[kind].validate_python(value, strict=False)
+        return validators[kind](value)
 
     return validate
 

@@ -12,7 +12,6 @@ import json
 import types
 from collections.abc import Callable, Collection, Mapping
 from decimal import Decimal
-from functools import partial
 from typing import (
     Annotated,
     Any,
@@ -72,7 +71,7 @@ class RowType:
         self.by_pydantic = found is not None
         self.build: Callable[[dict[str, Any]], Any]
         if found is not None and not found.ours:
-            self.build = partial(pydantic_bodies.adapter(row).validate_python, strict=False)
+            self.build = pydantic_bodies.lenient_validator(row)
         else:
             hook = decode_date if found is None else pydantic_bodies.validate_part(found)
             self.build = lambda values: msgspec.convert(values, row, strict=False, dec_hook=hook)

@@ -5,10 +5,12 @@ Python 3.14 needs no future import for those, so each program runs there in both
 
 import sys
 import types
+from decimal import Decimal
 
 import pytest
 
 from streamfw.asyncapi import document_of
+from streamfw.codec import JsonCodec, MsgpackCodec
 from streamfw.testing import TestApp
 
 FUTURE = "from __future__ import annotations\n"
@@ -148,3 +150,30 @@ def test_the_error_names_an_undefined_generic(load):
     shop = load("async def note(order: Awaitable[int]) -> None: ...\napp = App(subscriber('orders')(note))")
     with pytest.raises(ExceptionGroup, match="name 'Awaitable' is not defined"):
         shop.app.build()
+
+
+MODELS = """
+import msgspec, pydantic
+class Order(pydantic.BaseModel):
+    price: Decimal
+class Wrapped(msgspec.Struct):
+    order: Order
+"""
+
+
+@pytest.mark.parametrize("codec", [JsonCodec(), MsgpackCodec()], ids=["json", "msgpack"])
+@pytest.mark.parametrize("place", ["alone", "list", "struct"])
+def test_a_model_names_the_type_that_it_lacks_until_it_is_defined(load, codec, place):
+    shop = load(MODELS)
+    order = {"price": "1"}
+    bodies = {
+        "alone": (shop.Order, order),
+        "list": (list[shop.Order], [order]),
+        "struct": (shop.Wrapped, {"order": order}),
+    }
+    kind, value = bodies[place]
+    decode = codec.decoder(kind)
+    with pytest.raises((TypeError, ValueError), match="name 'Decimal' is not defined"):
+        decode(codec.encode(value))
+    shop.Decimal = Decimal
+    assert "Decimal('1')" in repr(decode(codec.encode(value)))
