@@ -18,9 +18,11 @@ import msgspec
 from streamfw.util.lazy_text import text_of
 
 from .frozen_time import decode_date, is_date_class
+from .type_hints import unmarked
 
 if typing.TYPE_CHECKING:
     from pydantic import TypeAdapter
+    from pydantic.fields import FieldInfo
     from pydantic_core import CoreConfig, CoreSchema
 
 __all__ = [
@@ -31,6 +33,7 @@ __all__ = [
     "config_of",
     "dump_json",
     "dump_python",
+    "fields_of",
     "find",
     "has_fields",
     "is_mark",
@@ -82,15 +85,31 @@ def classes_for_msgspec(annotation: object) -> list[type]:
 
 
 def models_in(annotation: object) -> list[Any]:
-    """Return the models and dataclasses of pydantic in an annotation, also those in their own fields."""
+    """Return the models and dataclasses in an annotation that have `fields_of`, also those in their own fields."""
     models: list[Any] = []
     ahead = [annotation]
     while ahead:
         for part in _parts(ahead.pop()):
-            if isinstance(part, type) and hasattr(part, "__pydantic_fields__") and part not in models:
+            if isinstance(part, type) and part not in models and (fields := fields_of(part)):
                 models.append(part)
-                ahead += [field.annotation for field in part.__pydantic_fields__.values()]
+                ahead += [field.annotation for field in fields.values()]
     return models
+
+
+def fields_of(kind: type) -> Mapping[str, FieldInfo]:
+    """Return the fields of a class of pydantic, or those of a standard dataclass that have a serialization alias."""
+    if (own := getattr(kind, "__pydantic_fields__", None)) is not None:
+        return typing.cast("Mapping[str, FieldInfo]", own)
+    if not dataclasses.is_dataclass(kind) or "pydantic" not in sys.modules or not _fields(kind):
+        return {}
+    from pydantic.fields import FieldInfo
+
+    hints = typing.get_type_hints(kind, include_extras=True)
+    return {
+        field.name: FieldInfo.from_annotated_attribute(hints[field.name], field)
+        for field in dataclasses.fields(kind)
+        if any(isinstance(mark, FieldInfo) and mark.serialization_alias for mark in unmarked(hints[field.name])[1])
+    }
 
 
 def config_of(model: type) -> Mapping[str, object]:

@@ -1,5 +1,8 @@
 """The build warns exactly if a pydantic model does not get back what it publishes."""
 
+import dataclasses
+from typing import Annotated
+
 import pytest
 from pydantic import AliasChoices, AliasPath, BaseModel, ConfigDict, Field, computed_field, model_validator
 from pydantic.alias_generators import to_camel
@@ -72,6 +75,23 @@ class Cart(BaseModel):
 def test_a_model_is_found_anywhere_in_the_body(body, options):
     (warning,) = warnings_for(body, **options)
     assert "Line publishes its field 'cents' as 'price'" in warning
+
+
+@dataclasses.dataclass
+class Standard:
+    cents: Annotated[int, Field(serialization_alias="price")] = 0
+    count: Annotated[int, Field(alias="n")] = 0
+
+
+class Basket(BaseModel):
+    line: Standard
+
+
+@pytest.mark.parametrize("body", [Standard, Basket])
+def test_a_standard_dataclass_is_inspected_too(body):
+    (warning,) = warnings_for(body)
+    assert "Standard publishes its field 'cents' as 'price'" in warning
+    assert "the default arrives" in warning
 
 
 class Computed(BaseModel):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from streamfw.codec.pydantic_bodies import config_of, models_in, takes_any_input
+from streamfw.codec.pydantic_bodies import config_of, fields_of, models_in, takes_any_input
 
 if TYPE_CHECKING:
     from pydantic.fields import FieldInfo
@@ -16,12 +16,13 @@ __all__ = ["unread_fields"]
 def unread_fields(body: object) -> Iterator[str]:
     """Yield a warning for each such field in the annotation of a body. A publish writes the fields by alias."""
     for model in models_in(body):
-        if takes_any_input(model) or model.__pydantic_decorators__.model_serializers:
+        decorators = getattr(model, "__pydantic_decorators__", None)  # a standard dataclass has none
+        if decorators is not None and (takes_any_input(model) or decorators.model_serializers):
             continue  # its own code may rename the fields
         config = config_of(model)
         by_alias = config.get("validate_by_alias") is not False
         by_name = bool(config.get("populate_by_name") or config.get("validate_by_name") or not by_alias)
-        for name, field in model.__pydantic_fields__.items():
+        for name, field in fields_of(model).items():
             written = field.serialization_alias or name
             read = _aliases_of(field) if by_alias else []
             if by_name or not read:
