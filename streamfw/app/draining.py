@@ -31,7 +31,6 @@ _ANSWER: Final = 3.0  # seconds for one count
 _ARRIVAL: Final = 10.0  # seconds for a due letter to arrive; Kafka rebalances when the subscriber has left
 _BEHIND_RETRY: Final = 1.0  # the same while a retry waits in this process, which the broker may count as due
 _FOR_OLDER: Final = 1.0  # seconds from the stop of an app in which older letters may begin
-_UNTIL_COMMITTED: Final = 0.5  # seconds in which Kafka may still count a letter that is done
 _REMAIN: Final = (
     "%s has ended, but dead letters still wait at %r: %s gets them, and `dlq list` shows them, only when this "
     "subscriber runs again, or in another process"
@@ -161,12 +160,12 @@ class _LastLetters:
 
     async def _new_letter_comes_first(self) -> bool:
         """Wait for this drain's first letter. Return False if it makes none, or if older letters are ahead of it."""
-        countable_at = self._clock() + _UNTIL_COMMITTED
         while self._subscriber_runs() and not self._made_in_drain():  # noqa: ASYNC110
             await asyncio.sleep(_LOOK)
         if not self._made_in_drain():
             return False
-        await asyncio.sleep(countable_at - self._clock())
+        with suppress(StreamError):  # Kafka counts a letter that is done until its offset is committed.
+            await self._pump.source.flush(self._clock() + _ANSWER)
         return (await self._count()).due <= self._made_in_drain()
 
     def _made_in_drain(self) -> int:

@@ -104,6 +104,8 @@ async def test_a_stop_leaves_a_backlog_to_the_next_run(cell, caplog):
 @cells(SERVERS, among=PLAIN)
 async def test_a_letter_that_ends_during_a_stop_is_no_backlog(cell, caplog):
     """Kafka counts it until its offset is committed."""
+    if cell.form.startswith("kafka"):
+        cell.site.options = {"commit_every": 30}
     refunds = []
 
     async def refund(order: int) -> None:
