@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import logging
+import threading
 from contextlib import suppress
 
 import pytest
@@ -22,7 +23,7 @@ from sqlalchemy.orm import (
 from streamfw import App, Message
 from streamfw.brokerkit.store.callers import value_of
 from streamfw.unit_of_work import after_commit
-from tests.helpers import eventually
+from tests.helpers import PATIENCE, eventually
 
 from .test_joined_sessions import maker, on, sales  # noqa: F401
 
@@ -387,6 +388,35 @@ async def test_the_next_message_of_a_thread_does_not_commit_the_row_of_a_failed_
     assert charges(site) == ([1, 2] if first_use == "add" else [])
 
 
+@on("postgres")
+async def test_the_next_message_of_a_thread_does_not_commit_the_change_of_a_failed_call(site, blocking_maker):
+    @event.listens_for(blocking_maker.kw["bind"], "rollback")
+    def delay_rollback(_):
+        if failed and not rolls_back.is_set():
+            rolls_back.set()
+            has_committed.wait(PATIENCE)
+
+    def handler(n: int):
+        if n == 1:
+            wallet.balance -= 10
+            if not failed:
+                failed.append(n)
+                raise ConnectionError("the bank is down")
+        else:
+            assert rolls_back.wait(PATIENCE)
+        session.commit()
+        has_committed.set()
+
+    failed = []
+    rolls_back = threading.Event()
+    has_committed = threading.Event()
+    with blocking_maker(expire_on_commit=False) as session:
+        wallet = session.get(Wallet, 1)
+        session.commit()
+        await sales(site, blocking_maker, handler, [1, 2], attempts=3, workers=2, middleware=[])
+    assert site.sql("select balance from wallet where id = 1") == [(90,)]
+
+
 @on("sqlite")
 async def test_a_list_that_the_program_holds_still_belongs_to_its_object(site, maker):
     async def handler(n: int, message: Message):
@@ -399,4 +429,6 @@ async def test_a_list_that_the_program_holds_still_belongs_to_its_object(site, m
         held = wallet.charges
         await session.commit()
         await sales(site, maker, handler, [1, 2], **OPTIONS)
+        assert wallet.charges is held
+        assert sorted(charge.amount for charge in held) == [1, 2]
     assert site.sql("select amount from charge where wallet_id = 1 order by 1") == [(1,), (2,)]

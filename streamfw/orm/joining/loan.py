@@ -121,4 +121,4 @@ def _in_thread(scope: Scope, call: Callable[[], object]) -> object:
         failed = reason_to_undo(result) is not None
         return result
     finally:
-        scope.dismiss(failed, since)
+        scope.leave_thread(failed, since)

@@ -157,6 +157,14 @@ class Scope:
             if guest.position >= since and (failed or not guest.has_written()):
                 guest.dismiss(failed)
 
+    def leave_thread(self, failed: bool, since: int) -> None:
+        """End the call of a `def` handler. Its thread may take the session to the next message, whose changes cannot be
+        told from these. So discard them now, unless middleware or a step after the rollback may still commit them."""
+        may_be_committed = self._visit().call >= 0 or any(otherwise for _, otherwise in self.watch.steps)
+        if failed and not may_be_committed:
+            self._kept.discard_changes(since)
+        self.dismiss(failed, since)
+
     def note_use(self, session: Session) -> UnflushedChanges:
         """Note that the running call uses a session, and return the record of its unflushed changes."""
         return self._kept.note_use(session, self._visit().call)
