@@ -21,7 +21,6 @@ import msgspec
 
 from streamfw.broker import Broker
 from streamfw.brokerkit.spelling import unwrapped
-from streamfw.features.shared.options import Shared
 from streamfw.util.conversions import exact_text, is_misformatted, name_text
 from streamfw.util.functions import location_of
 from streamfw.vocabulary.declaration import DEFAULT_DEAD_LETTER, Declaration
@@ -55,7 +54,7 @@ def with_plain_names(
 def _plain_source(source: object, url: str) -> object:
     if isinstance(source, str):
         return exact_text(source) if url.startswith("kafka") else source
-    if isinstance(source, Shared) and (log := _plain_source(source.log, url)) is not source.log:
+    if hasattr(source, "log") and (log := _plain_source(source.log, url)) is not source.log:  # a `Shared`
         shared = copy(source)
         vars(shared)["log"] = log
         return shared
@@ -105,8 +104,7 @@ def _source_warnings(d: Declaration, url: str) -> Iterator[str]:
 
 
 def _name_in(source: object) -> object:
-    if isinstance(source, Shared):
-        source = source.log
+    source = getattr(source, "log", source)  # of a `Shared`
     return source if isinstance(source, str) else getattr(source, "name", None)
 
 
